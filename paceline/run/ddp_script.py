@@ -71,7 +71,7 @@ def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str], local_ad
     else:
         worker = DdpWorker(runtime, files, WrappedOptimizer)
         _take_over_training(worker)
-        handle_failures = _falling_back(worker)
+        handle_failures = _handle_replay_failures(worker)
     contexts.current_worker = worker
     worker.extensions += create_input_reporters(runtime)
     if job.is_trial:
@@ -98,7 +98,7 @@ def _take_over_training(worker: DdpWorker) -> None:
 
 
 @contextmanager
-def _falling_back(worker: DdpWorker) -> Iterator[None]:
+def _handle_replay_failures(worker: DdpWorker) -> Iterator[None]:
     try:
         yield
     except (ChannelClosedError, LinkEndedError, RankGoneError):

@@ -21,10 +21,10 @@ def require_torch_groups(what: str) -> NoReturn:
 
 
 def requiring_torch_groups(what: str) -> Callable[..., NoReturn]:
-    def requiring(*_: Any, **__: Any) -> NoReturn:
+    def raise_for_torch_groups(*_: Any, **__: Any) -> NoReturn:
         require_torch_groups(what)
 
-    return requiring
+    return raise_for_torch_groups
 
 
 def refuse(what: str, *, why: str, fix: str = "") -> NoReturn:

@@ -43,7 +43,7 @@ class LocalPipelineExtension(Extension):
 
     def after_applied_step(self, optimizer: optim.Optimizer) -> None:
         for pipeline in self._pipelines:
-            if report := pipeline.take_idle_report():
+            if report := pipeline.after_step():
                 self._notify_user(report, STAGE_IDLE)
 
     def _notify_parameters_moved(self) -> None:

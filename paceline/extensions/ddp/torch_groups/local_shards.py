@@ -66,7 +66,7 @@ def write_shards(optimizers: Sequence[ScriptOptimizer], saved: dict[str, Any]) -
     if (len(parameters), len(optimizers)) != (len(saved["weights"]), len(saved["states"])):
         raise _misfit_error("the number of parameters or optimizers")
     for parameter, weight, gradient in zip(parameters, saved["weights"], saved["gradients"], strict=True):
-        if not _fits(weight, parameter):
+        if not _matches_tensor(weight, parameter):
             raise _misfit_error("the shape, dtype or sharding of a parameter")
         _restore(weight, parameter, parameter)
         if (restored := _restore(gradient, parameter.grad, parameter)) is not parameter.grad:
@@ -96,7 +96,7 @@ def _format_placements(tensor: Tensor) -> str:
     return ",".join(map(str, getattr(tensor, "placements", ())))
 
 
-def _fits(saved: dict[str, Any], tensor: Any) -> bool:
+def _matches_tensor(saved: dict[str, Any], tensor: Any) -> bool:
     if not isinstance(tensor, Tensor) or saved["placements"] != _format_placements(tensor):
         return False
     return (saved[_SHARD_KEY].shape, saved[_SHARD_KEY].dtype) == (local_shard(tensor).shape, tensor.dtype)
@@ -114,10 +114,10 @@ def _restore(saved: Any, current: Any, parameter: Tensor) -> Any:
         items = current if isinstance(current, dict) else {}
         return {key: _restore(item, items.get(key), parameter) for key, item in saved.items()}
     values = saved[_SHARD_KEY]
-    if not _fits(saved, current):
+    if not _matches_tensor(saved, current):
         if not saved["placements"]:
             return values.to("cpu" if saved["is_cpu"] else parameter.device, copy=True)
-        if not _fits(saved, current := torch.zeros_like(parameter, dtype=values.dtype)):
+        if not _matches_tensor(saved, current := torch.zeros_like(parameter, dtype=values.dtype)):
             raise _misfit_error("the sharding of a gradient or of an optimizer's state")
     local_shard(current).data.copy_(values)  # ``data``: a later backward pass may still need the version
     return current

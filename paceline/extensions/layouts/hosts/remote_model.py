@@ -65,7 +65,7 @@ class RemotePipelinedModel(PipelinedModel):
         self._is_in_call = True
         try:
             pipelined_call = partial(self._call_pipelined, model, args, kwargs, original_call)
-            return attention_cache.call_without_default_cache(model, kwargs, pipelined_call)
+            return attention_cache.call_without_default_cache(model, args, kwargs, pipelined_call)
         finally:
             self._is_in_call = False
 
@@ -105,13 +105,14 @@ class RemotePipelinedModel(PipelinedModel):
     def _generate(
         self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], original_call: Callable[..., Any]
     ) -> Any:
-        change = attention_cache.call_without_default_cache(model, {}, self._find_change)  # as at the first batch
+        # The layers' settings were recorded at the first batch, without a cache.
+        change = attention_cache.call_without_default_cache(model, (), {}, self._describe_layer_change)
         uses_stages = not (change or attention_cache.needs_cache(model, args, kwargs))
         return original_call(use_cache=False) if uses_stages else original_call()
 
     def _run_batch(self, original_call: Callable[[], Any]) -> Any:
         is_training = any(layer.module.training for layer in self._layers)
-        if not torch.is_grad_enabled() or (not is_training and self._find_change()):
+        if not torch.is_grad_enabled() or (not is_training and self._describe_layer_change()):
             return self._evaluate(original_call)
         why = "other hosts compute them, so each batch must use them in the same way, with their own parameters"
         if not self._stages.released_name:
@@ -124,7 +125,7 @@ class RemotePipelinedModel(PipelinedModel):
     def _evaluate(self, original_call: Callable[[], Any]) -> Any:
         """Computes in the worker whatever the stages cannot, such as layers into which an adapter was merged."""
         self.was_batch_pipelined = False
-        if change := self._find_change():
+        if change := self._describe_layer_change():
             output = original_call()
         else:
             output = run_with_deferred_layers(
@@ -136,7 +137,7 @@ class RemotePipelinedModel(PipelinedModel):
             self._notify_user(format_warning(what, why=change or "its layers get a cache, or are used in another way"))
         return output
 
-    def _find_change(self) -> str:
+    def _describe_layer_change(self) -> str:
         """Returns how the script's layers differ from those of the stages; "" if they do not."""
         changed = (
             layer.recorded_call.module_name for layer in self._layers if not layer.has_same_params_and_no_hooks()

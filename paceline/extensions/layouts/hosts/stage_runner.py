@@ -155,7 +155,7 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
         if self._has_assigned_layers:
             index = next(n for n, candidate in enumerate(self._optimizers) if candidate is optimizer)
             self._stages_client.step_stage_optimizers(index, optimizer, self._worker.gradient_weight_by_rank)
-            if report := self._pipeline.take_idle_report():
+            if report := self._pipeline.after_step():
                 self._notify_user(report, STAGE_IDLE)
 
     def measure_stages(self, model: nn.Module) -> list[StageResources]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from contextlib import closing
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
 import torch
 
+from paceline.extensions.layouts.attention_cache import expire_deferred_caches
 from tests.support.layouts.thread_stages import ThreadStages
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -45,17 +47,24 @@ def test_architecture_is_spread_and_equals_one_process(case: str, architectures,
     architectures.assert_same_results(actual, architectures.use_trained(plain, case, tmp_path / "plain"), case)
 
 
-def test_cache_is_right_if_requested_and_raises_otherwise(architectures) -> None:
+@pytest.mark.parametrize("options", [{}, {"use_cache": True}], ids=["default", "requested"])
+def test_decoding_with_cache_equals_one_process(options, architectures) -> None:
     (plain, _), (model, _), other = (architectures.build("llama") for _ in range(3))
     ids = architectures.make_batches("llama")[0]["input_ids"]
     with closing(ThreadStages([other])) as stages, torch.no_grad():
         stages.spread(model.eval(), 1)
-        with pytest.raises(AttributeError, match="use_cache=True"):
-            model(ids[:, -1:], cache=model(ids[:, :-1]).cache)
-        logits = model(ids[:, -1:], cache=model(ids[:, :-1], use_cache=True).cache).logits
-        torch.testing.assert_close(logits, plain(ids).logits[:, -1:])
+        unread = model(ids)
+        assert stages.notices[2:] == []
+        output = model(ids[:, :-2], **options)
+        for token in ids[:, -2:].split(1, dim=1):
+            output = model(token, cache=output.cache)
+        torch.testing.assert_close(output.logits, plain(ids).logits[:, -1:])
+        assert deepcopy(model(ids, **options).cache).get_seq_length() == ids.shape[1]
         assert model.config.use_cache
         assert "evaluates the model alone" in stages.notices[-1]
+        expire_deferred_caches()
+        with pytest.raises(AttributeError, match="use_cache=True"):
+            unread.cache.get_seq_length()
 
 
 def test_layout_that_spreads_little_names_cause(architectures) -> None:
