@@ -64,10 +64,10 @@ def start_counting(machines: Machines, *options: str) -> RunningCommand:
     return machines.paceline(0, "run", *words)
 
 
-def assert_matches_single_process(machines: Machines, machine_of_worker_0: int) -> None:
+def assert_matches_single_process(machines: Machines, machine_of_worker_0: int, script: str = SCRIPT) -> None:
     disk = machines.working_directories[machine_of_worker_0]
     actual = json.loads((disk / "parameters.json").read_text())
-    subprocess.run([sys.executable, "-c", SCRIPT], cwd=disk, check=True)
+    subprocess.run([sys.executable, "-c", script], cwd=disk, check=True)
     for values, expected in zip(actual, json.loads((disk / "parameters.json").read_text()), strict=True):
         assert values == pytest.approx(expected, rel=1e-12, abs=1e-12)
 
@@ -104,18 +104,34 @@ def test_pipeline_continues_from_checkpoint_when_lost_machine_returns(machines: 
     assert_matches_single_process(machines, 0)
 
 
+def with_buffers(script: str) -> str:
+    layers = "*(layer for _ in range(3) for layer in (nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 16))),"
+    ending = "json.dump([each.flatten().tolist() for each in model.buffers()], open('buffers.json', 'w'))\n"
+    return (
+        script.replace("nn.Tanh(),", layers)
+        .replace("nn.Linear(16, 16)", "nn.Linear(16, 16, False)")
+        .replace("nn.Linear(8, 16)", "nn.Linear(8, 16, False)")
+        + ending
+    )
+
+
+def test_pipeline_of_version_0_6_with_buffers_resumes(release, tmp_path: Path) -> None:
+    """That version saved only the first machine's buffers. In training, batch norm does not read them."""
+    if why := firewall_unavailable_reason():
+        pytest.skip(why)
+    with start_machines(2, tmp_path, variables="PYTHONPATH") as machines:
+        machines.write("small.py", with_buffers(SCRIPT))
+        options = f"--hosts localhost,{SECOND} --layout pipeline:2 --steps 10 --checkpoint-every 10".split()
+        stopped = machines.paceline(0, "run", *options, "small.py", PYTHONPATH=str(release("0.6.0"))).end()
+        assert stopped.code == 0, stopped.out + stopped.err
+        machines.await_all_exited()
+        resumed = machines.paceline(0, "resume", "--steps", "999").end()
+        assert resumed.code == 0, resumed.out + resumed.err
+        assert_matches_single_process(machines, 0, with_buffers(SCRIPT))
+
+
 @pytest.mark.parametrize("hosts", [f"localhost,{SECOND},{THIRD}", f"localhost,{SECOND}"])
 def test_layers_of_machine_that_stays_away_move_to_others_with_their_buffers(machines: Machines, hosts: str) -> None:
-    def with_buffers(script: str) -> str:
-        layers = "*(layer for _ in range(3) for layer in (nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 16))),"
-        ending = "json.dump([each.flatten().tolist() for each in model.buffers()], open('buffers.json', 'w'))\n"
-        return (
-            script.replace("nn.Tanh(),", layers)
-            .replace("nn.Linear(16, 16)", "nn.Linear(16, 16, False)")
-            .replace("nn.Linear(8, 16)", "nn.Linear(8, 16, False)")
-            + ending
-        )
-
     disk = machines.disks[0]
     subprocess.run(["mkfifo", disk / "gone"], check=True)
     options = "--hosts", hosts, "--layout", f"pipeline:{hosts.count(',') + 1}", "--checkpoint-every", "5"

@@ -246,3 +246,21 @@ def test_standby_takes_over_after_resume_before_it_has_a_copy(machines):
     hold.unlink()
     machines.await_all_exited()
     assert (machines.shared_directory / "result").exists()
+
+
+@pytest.mark.slow
+def test_run_of_version_0_6_resumes_with_parts_on_other_hosts(release, tmp_path, monkeypatch):
+    if why := unavailable_reason():
+        pytest.skip(why)
+    with start_machines(3, tmp_path, variables="PYTHONPATH") as machines:
+        machines.write("train.py", SCRIPT)
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(release("0.6.0")))
+            expected, _ = take_result(machines, start(machines, 16, "--pace", "overlap:4:1"))
+            shutil.rmtree(machines.disks[0] / "runs")
+            stop_on_slow_link(machines, "overlap:4:1", 6)
+        checkpoint = checkpoints(machines)[-1]
+        assert json.loads((checkpoint.parents[1] / "run.json").read_text())["versions"]["paceline"] == "0.6.0"
+        assert sorted(absent_parts(checkpoint)) == [1, 2]
+        result, output = take_result(machines, machines.paceline(0, "resume"))
+        assert (result, "warning" in output) == (expected, False), output
