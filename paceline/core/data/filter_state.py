@@ -16,6 +16,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType, Simpl
 from typing import Any
 
 from paceline.core.data.shard_sources import Stage, StageScope
+from paceline.system.loaded_modules import module_globals
 
 _CONSTANTS = (type(None), Number, str, bytes, range, frozenset, re.Pattern, Enum, PurePath, type)
 
@@ -67,7 +68,7 @@ def _is_installed(value: Any) -> bool:
     """True if a module or function belongs to the standard library or to an installed package."""
     if not isinstance(value, ModuleType | FunctionType):
         return False
-    module = vars(value) if isinstance(value, ModuleType) else value.__globals__
+    module = module_globals(value) if isinstance(value, ModuleType) else value.__globals__
     package = str(module.get("__name__")).partition(".")[0]
     return package in sys.stdlib_module_names or "-packages" in str(module.get("__file__"))
 

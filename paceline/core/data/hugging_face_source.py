@@ -14,6 +14,7 @@ from torch.utils.data import get_worker_info
 from paceline.core.data.filter_state import filter_stage
 from paceline.core.data.seeds import temporary_seed
 from paceline.core.data.shard_sources import SHARDS_PER_GROUP, ShardGroup, ShardSource, Stage, StageScope, interleave
+from paceline.system.loaded_modules import module_globals
 
 _CONCATENATION = "VerticallyConcatenatedMultiSourcesExamplesIterable"
 _INTERLEAVING = "InterleavedShardsExamplesIterable"
@@ -110,7 +111,7 @@ class _InterleavedInThisThread:
 
 
 def is_hugging_face_stream(dataset: Any) -> bool:
-    return isinstance(dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ()))
+    return isinstance(dataset, module_globals(sys.modules.get("datasets")).get("IterableDataset", ()))
 
 
 def has_filter_in_threads(dataset: Any) -> bool:

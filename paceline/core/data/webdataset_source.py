@@ -21,6 +21,7 @@ from paceline.core.data.shard_sources import (
     StageScope,
     interleave,
 )
+from paceline.system.loaded_modules import module_globals
 
 NODE_SPLITTERS = ("single_node_only", "split_by_node")
 _UNNEEDED = (*NODE_SPLITTERS, "split_by_worker", "check_empty")
@@ -87,7 +88,7 @@ class WebDatasetSource(ShardSource):
 
 
 def is_webdataset(dataset: Any) -> bool:
-    return isinstance(dataset, getattr(sys.modules.get("webdataset"), "DataPipeline", ()))
+    return isinstance(dataset, module_globals(sys.modules.get("webdataset")).get("DataPipeline", ()))
 
 
 def stage_name(stage: Any) -> str:

@@ -33,6 +33,7 @@ from paceline.core.process.user_traceback import (
     is_user_file,
     is_user_module,
 )
+from paceline.system.loaded_modules import module_globals
 
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 CAN_READ_STACK = sys.implementation.name == "cpython" and sys.version_info < (3, 15)
@@ -120,7 +121,7 @@ def imported_module_scopes(scopes: Mapping[str, VariableScope]) -> dict[str, Var
         for value in pending.pop().read_variables().values():
             name = _defining_module(value)
             if name not in all_scopes and name in sys.modules and is_user_module(name):
-                all_scopes[name] = VariableScope(vars(sys.modules[name]))
+                all_scopes[name] = VariableScope(module_globals(sys.modules[name]))
                 pending.append(all_scopes[name])
     return {name: scope for name, scope in all_scopes.items() if name not in scopes}
 
@@ -128,7 +129,7 @@ def imported_module_scopes(scopes: Mapping[str, VariableScope]) -> dict[str, Var
 def _defining_module(value: Any) -> str:
     kind = type(value)
     if issubclass(kind, ModuleType):
-        return _module_name(vars(value))
+        return _module_name(module_globals(value))
     return _module_name({"__name__": defining_module_name(value if issubclass(kind, FunctionType | type) else kind)})
 
 

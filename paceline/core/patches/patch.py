@@ -13,8 +13,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial, update_wrapper
 from pkgutil import resolve_name
-from types import BuiltinFunctionType, CellType, FrameType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CellType, FrameType, FunctionType
 from typing import Any, ClassVar
+
+from paceline.system.loaded_modules import module_globals
 
 _INHERITED = object()  # placeholder for the original value if a class inherits the patched attribute
 
@@ -90,8 +92,8 @@ class Patch:
         self.wrap(name, wrapper)
         attribute = name.rpartition(".")[2]
         for module in list(sys.modules.values()):
-            if type(module) is ModuleType and vars(module).get(attribute) is original:
-                setattr(module, attribute, self.current(name))
+            if module_globals(module).get(attribute) is original:
+                module_globals(module)[attribute] = self.current(name)
 
     def wrap_in_place(self, name: str, function: Any, wrapper: Callable[..., Any]) -> Callable[..., Any] | None:
         """Makes calls of a function go to ``wrapper(function, original, *args, **kwargs)``, also through references

@@ -9,10 +9,11 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from traceback import TracebackException
-from types import FrameType, FunctionType
+from types import FrameType, FunctionType, ModuleType, NoneType
 from typing import Any, TypeVar
 
 from paceline.core.patches import patch
+from paceline.system.loaded_modules import module_globals
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 _PACKAGE_DIRECTORY = f"{PACKAGE_DIRECTORY}{os.sep}"
@@ -110,7 +111,14 @@ def defining_module_name(definition: type | FunctionType) -> str:
 @cache_until_user_code_changes
 def is_user_module(module: str) -> bool:
     """True if the module belongs to the user's project. That includes modules without a file, such as a notebook's
-    ``__main__``, unless they are in the standard library.
+    ``__main__``, unless they are in the standard library, or are proxies for other modules.
     """
-    file = getattr(sys.modules.get(module), "__file__", None)
-    return module.partition(".")[0] not in sys.stdlib_module_names if file is None else is_user_file(file)
+    if isinstance(file := module_globals(loaded := sys.modules.get(module)).get("__file__"), str):
+        return is_user_file(file)
+    return type(loaded) in (ModuleType, NoneType) and module.partition(".")[0] not in sys.stdlib_module_names
+
+
+def list_user_globals() -> list[dict[str, Any]]:
+    """Returns the global variables of each loaded module that has a file in the user's project."""
+    all_globals = map(module_globals, list(sys.modules.values()))
+    return [each for each in all_globals if isinstance(file := each.get("__file__"), str) and is_user_file(file)]

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from itertools import chain, islice
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ import torch
 
 from paceline.core.memory.spill_files import iter_tensor_bytes
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
+from paceline.system.loaded_modules import module_globals
 
 SCALAR_TYPES = frozenset((type(None), bool, int, float, str))
 _MAX_FULL_CHECKSUM_BYTES = 1 << 20  # tensors and arrays up to this size are checksummed in full
@@ -23,6 +25,8 @@ _SAMPLED_ITEMS_BY_DEPTH = (32, 8, 4)  # items sampled from a container, by nesti
 
 def sampled_checksum(value: Any, depth: int = 0) -> int:
     """Returns a checksum that is the same in every process."""
+    if issubclass(type(value), ModuleType):
+        value = module_globals(value)
     if isinstance(value, torch.Tensor):
         local = getattr(value, "_local_tensor", value)  # of a DTensor
         return _tensor_checksum(local) if is_plain_dense(local) and not has_freed_storage(local) else 0

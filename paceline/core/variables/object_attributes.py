@@ -6,7 +6,7 @@ import argparse
 import dataclasses
 from collections import UserDict, deque
 from functools import cache
-from types import FunctionType, MemberDescriptorType, MethodType, NoneType, SimpleNamespace
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -102,6 +102,8 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
 
 @cache_until_user_code_changes
 def can_capture_attributes(value_type: type) -> bool:
+    if issubclass(value_type, ModuleType):
+        return False
     if is_user_module(defining_module_name(value_type)) or is_captured_library(defining_module_name(value_type)):
         return True
     is_paceline = defining_module_name(value_type).startswith("paceline.")

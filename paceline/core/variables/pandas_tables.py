@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from paceline.core.variables.checksums import SCALAR_TYPES, sampled_checksum
+from paceline.system.loaded_modules import module_globals
 
 _MAX_COMPARED_CELLS = 4096  # for a larger table, only a sample of the cells is compared
 _NUM_SAMPLED_ROWS = 24
@@ -18,8 +19,8 @@ _PLAIN_DTYPES = ("bool", "int", "uint", "float", "object", "str")
 
 
 def is_pandas_type(kind: type) -> bool:
-    pandas = sys.modules.get("pandas")
-    return pandas is not None and kind in (pandas.DataFrame, pandas.Series)
+    pandas = module_globals(sys.modules.get("pandas"))
+    return kind in (pandas.get("DataFrame"), pandas.get("Series"))
 
 
 def pandas_checksum(table: Any) -> int:

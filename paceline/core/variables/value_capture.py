@@ -368,7 +368,7 @@ def _is_container(kind: type) -> bool:
 @cache_until_user_code_changes
 def _is_ignored_type(kind: type) -> bool:
     if is_user_module(defining_module_name(kind)):
-        return False
+        return issubclass(kind, ModuleType)
     if kind.__name__ in ("Namespace", "Subset", "ConcatDataset"):  # these library classes hold the script's own values
         return False
     is_output = defining_module_name(kind).startswith(("torch.utils.tensorboard", "torch.profiler"))

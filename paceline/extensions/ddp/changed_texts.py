@@ -25,7 +25,7 @@ def texts_with_digits(others: Mapping[str, str] = {}) -> dict[str, str]:
             is_settings = type(value) in (argparse.Namespace, SimpleNamespace) or dataclasses.is_dataclass(type(value))
             members = getattr(value, "__dict__", {}) if is_settings else {}
             values |= {name: value, **{f"{name}.{key}": members[key] for key in members}}
-    texts = {label: str(value) for label, value in values.items() if isinstance(value, str | PurePath)}
+    texts = {label: str(value) for label, value in values.items() if issubclass(type(value), str | PurePath)}
     return {label: ascii(text) for label, text in texts.items() if len(text) < 500 and re.search(r"\d{4}", text)}
 
 

@@ -1,19 +1,20 @@
 """Averages gradients at the end of ``backward``, as torch does, for a script that reads or changes ``p.grad``.
 
 For other scripts, ``optimizer.step()`` averages the gradients, which is faster. A rank cannot wait with averaging until
-it reads a gradient, since the other ranks may never read one. So the ranks decide in advance, from the script's source
-and from the reads in the first step. A read that both checks have missed gets a warning.
+it reads a gradient, since the other ranks may never read one. So the ranks decide in advance, from the user's code
+that can still run, and from the reads in the first step. A read that both checks have missed gets a warning.
 """
 
 from __future__ import annotations
 
-import ast
+import dis
+import inspect
 import linecache
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from types import CodeType
 from typing import Any
@@ -21,8 +22,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paceline.core.interpreter.reachable_code import find_reachable_code
 from paceline.core.patches import patch_list
-from paceline.core.process.user_traceback import is_paceline_file, is_user_module
+from paceline.core.process.user_traceback import is_paceline_file, list_user_globals
 from paceline.errors import format_warning
 from paceline.extensions.ddp.gradient_averages import GradientAverages
 from paceline.extensions.ddp.replay_log import ReplayLog
@@ -32,6 +34,7 @@ _FIRST_STEP_CALL = "the reads of p.grad in the first step"
 # If averaging transfers at most this many bytes in total, the first step averages in backward as a precaution, since a
 # library may read ``p.grad``.
 _MAX_TRIAL_BYTES = 64 << 20
+_MENTION_PATTERN = re.compile(r"\.grad\b|clip_grad_value_")
 # Uses of ``.grad`` that give the same result as under torchrun, even without averaging.
 _HARMLESS_PATTERN = re.compile(r"\.grad\s+is\b|\.grad\s*=[^=]|\.grad(\.data)?\.(zero_|detach_)\(|.*get_total_norm.*")
 # These packages read gradients only to clip or scale them through torch, or to check their type.
@@ -71,7 +74,7 @@ class BackwardAverager:
             size_bytes = sum(parameter.nbytes for parameter in self._parameters)
             # Skip this when replaying a history of an earlier paceline version, which did not record these calls.
             if not self._log.has_steps_to_replay or self._log.find_remembered(_SOURCE_CALL) is not None:
-                self._begin_if_read(_SOURCE_CALL, next(_reads_in_user_sources(), ""))
+                self._begin_if_read(_SOURCE_CALL, min(find_reachable_reads(), default=""))
                 self._is_trial = not self.is_averaging
                 self.is_averaging |= size_bytes * self._num_ranks**2 <= _MAX_TRIAL_BYTES
         for output in outputs if self.is_averaging else ():
@@ -123,8 +126,8 @@ class BackwardAverager:
     def _format_warning(self) -> str:
         return format_warning(
             f"{self._first_read} reads p.grad, which is each rank's own gradient there, and not the average",
-            why="backward averages only if the script's source or its first "
-            "step reads p.grad; in a large model that first step itself is not averaged",
+            why="backward averages only if the first step reads p.grad, or code that the script is seen to reach; "
+            "in a large model that first step itself is not averaged",
             fix="ignore this if the value is only logged or scaled by a constant; else start the script with torchrun",
         )
 
@@ -140,24 +143,26 @@ def _line_reads_gradient(file: str, line: int) -> bool:
     return "grad" in _HARMLESS_PATTERN.sub("", linecache.getline(file, line) or "grad")
 
 
-def _reads_in_user_sources() -> Iterator[str]:
-    """Yields the file and line of each read of ``.grad`` in the user's code. Skips methods named ``step``, since an
-    optimizer's ``step`` sees averaged gradients anyway."""
-    modules = [module for name, module in list(sys.modules.items()) if is_user_module(name)]
-    for file in filter(None, (getattr(module, "__file__", None) for module in modules)):
-        text = "".join(linecache.getlines(file))
-        pending = list[ast.AST]()
-        with suppress(SyntaxError, ValueError, RecursionError):
-            pending += [ast.parse(text)] if "grad" in text else []
-        while pending:
-            match node := pending.pop():
-                case ast.FunctionDef(name="step"):
-                    continue
-                case ast.Attribute(
-                    attr="grad", value=ast.Attribute(attr="autograd" | "func") | ast.Name(id="autograd")
-                ):
-                    continue
-                case ast.Attribute(attr="grad" | "clip_grad_value_") | ast.Name(id="clip_grad_value_"):
-                    if _line_reads_gradient(file, node.lineno):
-                        yield f"{Path(file).name}:{node.lineno}"
-            pending += ast.iter_child_nodes(node)
+def find_reachable_reads() -> Iterator[str]:
+    """Yields the file and line of each read of ``.grad`` in the user's code that can still run. An optimizer's ``step``
+    sees averaged gradients anyway, and an autograd function's ``backward`` runs before DDP averages."""
+    sources = ("".join(linecache.getlines(each["__file__"])) for each in list_user_globals())
+    if not any(map(_MENTION_PATTERN.search, sources)):
+        return
+    skipped = {*_find_overrides(torch.optim.Optimizer, "step"), *_find_overrides(torch.autograd.Function, "backward")}
+    for code, offsets in find_reachable_code(skipped).items():
+        instructions = (each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG")
+        for previous, instruction in pairwise(instructions):
+            name = instruction.argval if instruction.opcode in dis.hasname and instruction.offset in offsets else ""
+            is_gradient = name == "grad" and instruction.opname == "LOAD_ATTR"
+            if name == "clip_grad_value_" or (is_gradient and previous.argval not in ("autograd", "func")):
+                line = (instruction.positions or dis.Positions()).lineno or 0
+                if _line_reads_gradient(code.co_filename, line):
+                    yield f"{Path(code.co_filename).name}:{line}"
+
+
+def _find_overrides(base: type, method: str) -> Iterator[CodeType]:
+    for subclass in type.__subclasses__(base):
+        if inspect.isfunction(function := inspect.unwrap(getattr(subclass, method))):
+            yield function.__code__
+        yield from _find_overrides(subclass, method)

@@ -19,6 +19,7 @@ from types import CodeType, FrameType, ModuleType
 
 from paceline.core.process.user_traceback import format_user_error_location, is_user_file
 from paceline.errors import PacelineError, format_warning
+from paceline.system.loaded_modules import module_globals
 
 _MAIN = "__mp_main__"
 
@@ -53,7 +54,7 @@ class ScriptImporter:
 
     def _remove_script_modules(self) -> dict[str, ModuleType]:
         """Removes the user's modules from ``sys.modules``, except ``__main__``. Returns them with ``__main__``."""
-        files = {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in [*sys.modules.items()]}
+        files = {name: str(module_globals(module).get("__file__")) for name, module in [*sys.modules.items()]}
         modules = {name: sys.modules[name] for name in ("__main__", _MAIN) if name in files}
         names = [name for name in files if name not in modules and self.is_script_file(files[name])]
         modules |= {name: sys.modules.pop(name) for name in names}

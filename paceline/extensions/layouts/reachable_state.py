@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.core.process.user_traceback import is_user_module
+from paceline.system.loaded_modules import module_globals
 
 PRIMITIVE_TYPES = (type(None), bool, int, float, str, bytes, torch.dtype, torch.device)
 _MAX_VISITED_VALUES = 200_000
@@ -114,11 +115,11 @@ def _iter_captured_variables(function: FunctionType) -> Iterator[tuple[str, Any]
         with suppress(ValueError):  # raised if the variable has no value yet
             used[name] = cell.cell_contents
     for name, item in used.items():
-        if not isinstance(item, _CODE_TYPES):
+        if not issubclass(type(item), _CODE_TYPES):
             yield name, item
         elif isinstance(item, ModuleType):
-            if is_user_module(item.__name__):
-                inner = [(key, value) for key, value in vars(item).items() if key in names]
+            if is_user_module(module_globals(item).get("__name__", "")):
+                inner = [(key, value) for key, value in module_globals(item).items() if key in names]
                 yield from ((f"{name}.{key}", value) for key, value in inner if not isinstance(value, ModuleType))
         elif is_user_module(item.__module__ or ""):
             yield name, item

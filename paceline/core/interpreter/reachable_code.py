@@ -1,0 +1,120 @@
+"""Finds the user's code that can still run, from the script's present position and the objects that it holds.
+
+The search marks objects as a garbage collector does, but enters a module only through the names that reached code
+mentions. A reached class counts with all its methods, since a library may call any of them. The search misses a
+function that is looked up by a computed name, or that only a library's global variable holds.
+"""
+
+from __future__ import annotations
+
+import ast
+import dis
+import gc
+import sys
+from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import cache, partial
+from types import CodeType, FrameType, FunctionType, ModuleType, NoneType
+from typing import Any
+
+from paceline.core.interpreter.bytecode import reachable_instructions
+from paceline.core.interpreter.stack_frames import UNSET, frame_locals, is_user_code, script_frames
+from paceline.core.process.user_traceback import list_user_globals
+from paceline.system.loaded_modules import module_globals
+from paceline.system.source_files import parse_source_file
+
+# Of a longer list or dict, such as a data set, only the first and last items are searched.
+_MAX_ITEMS = 2000
+
+_FindDisabledLines = Callable[[CodeType, Mapping[str, Any]], Collection[int]]
+
+
+def find_reachable_code(skipped: Collection[CodeType]) -> dict[CodeType, set[int]]:
+    """Returns the offsets of the instructions that can run. Does not enter the ``skipped`` functions, nor a branch
+    whose flag is off and is assigned by no reachable code."""
+    all_branches = _Search(skipped, lambda *_: ())
+    return _Search(skipped, partial(_find_disabled_lines, all_branches.assigned_names)).offsets_by_code
+
+
+class _Search:
+    def __init__(self, skipped: Collection[CodeType], find_disabled_lines: _FindDisabledLines) -> None:
+        self._skipped = skipped
+        self._find_disabled_lines = find_disabled_lines
+        self.offsets_by_code = defaultdict[CodeType, set[int]](set)
+        self.assigned_names = set[str]()
+        self._pending = list[Any]()
+        self._values_by_name = defaultdict[str, list[Any]](list)
+        for variables in list_user_globals():
+            for name, value in list(variables.items()):
+                self._values_by_name[name].append(value)
+        for frame in script_frames():
+            variables = frame_locals(frame)
+            self._pending += variables.values()
+            self._add_code(frame.f_code, frame.f_globals, variables, frame.f_lasti)
+        self._visit_pending_values()
+
+    def _visit_pending_values(self) -> None:
+        visited = {id(each): each for each in map(module_globals, list(sys.modules.values()))}
+        while self._pending:
+            value = self._pending.pop()
+            if id(value) in visited or not gc.is_tracked(value) or issubclass(type(value), ModuleType | FrameType):
+                continue
+            visited[id(value)] = value
+            if type(value) is FunctionType:
+                visited[id(value.__globals__)] = value.__globals__
+                self._add_code(value.__code__, value.__globals__, {})
+            referents = gc.get_referents(value)
+            del referents[_MAX_ITEMS:-_MAX_ITEMS]
+            self._pending += referents
+
+    def _add_code(
+        self, code: CodeType, global_variables: Mapping[str, Any], local_variables: Mapping[str, Any], offset: int = 0
+    ) -> None:
+        if not is_user_code(code) or code in self._skipped or 0 in self.offsets_by_code[code]:
+            return
+        unknown = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars), UNSET)
+        disabled_lines = self._find_disabled_lines(code, {**global_variables, **unknown, **local_variables})
+        if any(start <= offset < stop and line in disabled_lines for start, stop, line in code.co_lines()):
+            disabled_lines = ()  # the flag was on when this branch began
+        for instruction in reachable_instructions(code, offset):
+            if instruction.positions is None or instruction.positions.lineno not in disabled_lines:
+                self.offsets_by_code[code].add(instruction.offset)
+                self._add_names(instruction)
+                if isinstance(instruction.argval, CodeType):
+                    self._add_code(instruction.argval, global_variables, {})
+
+    def _add_names(self, instruction: dis.Instruction) -> None:
+        """A string counts as a name that is both read and assigned, as by ``getattr`` and ``setattr``."""
+        operands: Iterable[Any] = instruction.argval if type(instruction.argval) is tuple else [instruction.argval]
+        for name in (each for each in operands if type(each) is str):
+            if "STORE" in instruction.opname or instruction.opcode in dis.hasconst:
+                self.assigned_names.add(name)
+            if "_FAST" not in instruction.opname:
+                self._pending += self._values_by_name.pop(name, ())
+
+
+def _find_disabled_lines(assigned_names: Collection[str], code: CodeType, variables: Mapping[str, Any]) -> set[int]:
+    """Returns the lines under ``if FLAG:`` or ``if args.flag and ...:``, where the flag is False, None or 0."""
+
+    def read(node: ast.AST) -> Any:
+        match node:
+            case ast.Name(id=name) if name not in assigned_names:
+                return variables.get(name, UNSET)
+            case ast.Attribute(value=owner, attr=name) if name not in assigned_names and type(read(owner)) is Namespace:
+                return vars(read(owner)).get(name, UNSET)
+        return UNSET
+
+    def is_off(test: ast.AST) -> bool:
+        if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And):
+            return any(map(is_off, test.values))
+        return type(value := read(test)) in (bool, int, NoneType) and not value
+
+    own_lines = {line for *_, line in code.co_lines()}
+    branches = (each for each in _list_branches(code.co_filename) if each.lineno in own_lines and is_off(each.test))
+    return {line for each in branches for line in range(each.body[0].lineno, (each.body[-1].end_lineno or 0) + 1)}
+
+
+@cache
+def _list_branches(file: str) -> list[ast.If]:
+    return [node for node in ast.walk(parse_source_file(file)) if isinstance(node, ast.If)]

@@ -1,0 +1,68 @@
+"""A read of ``.grad`` in the source counts only if the script can still reach it."""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+
+import pytest
+
+from paceline.extensions.ddp.gradient_reads import find_reachable_reads
+
+SCRIPT = """
+import argparse, functools, sys, torch
+args, DEBUG = argparse.Namespace(on=True, off=False), False
+
+@torch.no_grad()
+def log(p):
+    return p and p.grad
+
+class Logger:
+    def on_step(self, p):
+        log(p)
+
+{before}
+for step in range(1):
+    reads = list(forward())
+    if step == 99:
+        {loop}
+{after}
+"""
+REACHABLE = {
+    "later step": {"loop": "log(None)"},
+    "after training": {"after": "log(None)"},
+    "alias": {"before": "other = log", "loop": "other(None)"},
+    "module attribute": {"loop": "sys.modules[__name__].log(None)"},
+    "getattr": {"loop": "getattr(sys.modules[__name__], 'log')(None)"},
+    "callback object": {"before": "trainer = argparse.Namespace(callbacks=[Logger()])", "loop": "trainer.step()"},
+    "partial": {"before": "hooks = {'a': functools.partial(log)}", "loop": "hooks['a'](None)"},
+    "generator": {"before": "logs = (log(each) for each in [0])", "loop": "next(logs)"},
+    "flag on": {"loop": "if args.on: log(None)"},
+    "flag set later": {"loop": "if args.off: log(None)", "after": "args.off = True"},
+    "else of flag": {"loop": "if DEBUG: pass\n        else: log(None)"},
+    "argument named like flag": {"before": "def report(DEBUG):\n  if DEBUG: log(None)", "loop": "report(True)"},
+    "function named step": {"before": "class T:\n  def step(self): log(None)", "loop": "T().step()"},
+}
+UNREACHABLE = {
+    "never called": {},
+    "only before training": {"before": "log(None)"},
+    "flag off": {"loop": "if step and args.off: log(None)"},
+    "constant off": {"before": "def report():\n  if DEBUG: log(None)", "loop": "report()"},
+    "optimizer": {"before": "class O(torch.optim.SGD):\n  def step(self): log(None)", "loop": "O().step()"},
+    "autograd function": {
+        "before": "class F(torch.autograd.Function):\n  @staticmethod\n  def backward(ctx, x): x.grad",
+        "loop": "F.apply()",
+    },
+    "autograd.grad": {"loop": "grads = torch.autograd.grad(*args)"},
+}
+
+
+@pytest.mark.parametrize("case", [*REACHABLE, *UNREACHABLE])
+def test_read_counts_only_if_reachable(case, tmp_path, monkeypatch):
+    text = SCRIPT.format(**dict.fromkeys(("before", "loop", "after"), "pass") | (REACHABLE | UNREACHABLE)[case])
+    (path := tmp_path / "train.py").write_text(text)
+    main = ModuleType("__main__")
+    vars(main).update(__file__=str(path), forward=find_reachable_reads)
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    exec(compile(text, str(path), "exec"), vars(main))
+    assert [read for read in main.reads if read.startswith("train.py")] == ["train.py:7"] * (case in REACHABLE)
