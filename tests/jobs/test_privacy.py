@@ -31,7 +31,9 @@ def train(run):
     private = opacus.PrivacyEngine().make_private(
         module=model, optimizer=optimizer, data_loader=loader, noise_multiplier=1.0, max_grad_norm=1.0
     )
+    private[1].__class__ = type("OwnOptimizer", (type(private[1]),), {})
     model, optimizer, loader = run.wrap(*private)
+    assert optimizer.generator is not None
     drawn = []
     for (batch,) in loader:
         drawn.append(batch[:, 0].tolist())

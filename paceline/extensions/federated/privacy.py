@@ -25,7 +25,8 @@ class OpacusSecretSeeder(Extension):
         """Raises ConfigError if Opacus is used with several workers."""
         num_workers = self._runtime.num_workers
         for item in objects:
-            if not type(item).__module__.startswith("opacus."):
+            classes = [type(item)] if isinstance(item, torch.nn.Module) else type(item).__mro__
+            if not any(each.__module__.startswith("opacus.") for each in classes):
                 continue
             if num_workers > 1:
                 raise ConfigError(
