@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary, ref
 from torch import optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 
-from paceline.core.params.optimizers import needs_unsharded_step
+from paceline.core.params.optimizers import bind_empty_closure, needs_unsharded_step
 from paceline.core.params.step_collectives import mark_step
 from paceline.core.patches import patch_list
 
@@ -31,7 +31,7 @@ def redirect_references(optimizer: optim.Optimizer, wrapped_step: StepFn) -> Non
 
 def make_direct_step(optimizer: optim.Optimizer) -> Callable[[], Any]:
     """Returns a function that calls the optimizer's present ``step``, and is never redirected."""
-    original_step = optimizer.step
+    original_step = bind_empty_closure(optimizer.step)
     custom_class_name = type(optimizer).__name__ if needs_unsharded_step(type(optimizer)) else ""
 
     def step() -> Any:

@@ -16,6 +16,7 @@ from paceline.core.advice.lr_range_test import LrRangeTest
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params import unsharded_step
+from paceline.core.params.closure_probe import ClosureUse, check_required_closure, detect_closure_use
 from paceline.core.params.flat_layout import is_excluded_from_layout, unique_parameter_names
 from paceline.core.params.optimizers import has_lr, inner_optimizers, lr_scaled, parameter_set
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
@@ -67,6 +68,8 @@ class WrappedOptimizer:
         """Blocks until every worker has wrapped its optimizer. Calls ``after_step`` after each applied gradient."""
         outer = optimizer
         (optimizer, *sibling_optimizers) = inner_optimizers(optimizer)
+        check_required_closure(optimizer)
+        self._has_checked_closure = False
         self._optimizer = optimizer
         self._worker = worker
         self._models = models
@@ -179,6 +182,14 @@ class WrappedOptimizer:
         closure_loss, result.loss = result.loss, None
         return closure_loss
 
+    def _warn_of_closure_use(self) -> None:
+        if not self._has_checked_closure:
+            self._has_checked_closure = True
+            if (use := detect_closure_use(self._optimizer)) in (ClosureUse.REPEATED, ClosureUse.OTHER):
+                what = f"{type(self._optimizer).__name__} {use.value}, so its results differ from one process's"
+                why = "a worker calls the closure once, exchanges the gradients, and steps without the closure"
+                self._worker.runtime.show_notice(format_warning(what, why=why, fix="use SGD, Adam or AdamW"), SHOW_ONCE)
+
     def _patch_step(self) -> None:
         optimizer = self._optimizer
 
@@ -187,6 +198,7 @@ class WrappedOptimizer:
         def step(closure: Callable[[], Any] | None = None) -> Any:
             loss = None
             if closure is not None:
+                self._warn_of_closure_use()
                 with torch.enable_grad():
                     loss = closure()
             self._worker.resume_setup_checker.before_step(self._optimizer_index)

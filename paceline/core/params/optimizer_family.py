@@ -78,21 +78,21 @@ def _run_trial(
     weights = [(_WEIGHT * gradient.sign()).to(device).requires_grad_() for _ in optimizer.param_groups]
     # The defaults replace what training has changed in a group, so that a restarted worker finds the same family.
     groups = [
-        _copy_settings(group) | _copy_settings(optimizer.defaults) | {"lr": _LR, "params": [weight]}
+        copy_settings(group) | copy_settings(optimizer.defaults) | {"lr": _LR, "params": [weight]}
         for group, weight in zip(optimizer.param_groups, weights, strict=True)
     ]
-    clone = optimizers.clone_optimizer(_copy_settings(vars(optimizer)), type(optimizer), groups)
+    clone = optimizers.clone_optimizer(copy_settings(vars(optimizer)), type(optimizer), groups)
     with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
         for step in range(_NUM_STEPS):
             before = torch.stack(weights).detach()
             for weight in weights:
                 weight.grad = gradient.to(device, copy=True)
             with optimizers.lr_scaled(groups, lr_scale if step else 1):
-                clone.step()
+                optimizers.bind_empty_closure(clone.step)()
     return (before - torch.stack(weights)).detach().cpu(), float(groups[0]["lr"])
 
 
-def _copy_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+def copy_settings(values: Mapping[str, Any]) -> dict[str, Any]:
     """Leaves out tensors and other objects, through which a trial could change the script's state."""
     return {
         name: deepcopy(value)

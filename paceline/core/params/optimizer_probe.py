@@ -13,7 +13,13 @@ from torch import optim
 from paceline.core.params import sparse_gradients
 from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry, dtype_name
-from paceline.core.params.optimizers import OptimizerStateItem, ParamGroup, clone_optimizer, lists_to_tuples
+from paceline.core.params.optimizers import (
+    OptimizerStateItem,
+    ParamGroup,
+    bind_empty_closure,
+    clone_optimizer,
+    lists_to_tuples,
+)
 from paceline.errors import ConfigError
 from paceline.protocol.partition import ALIGN
 
@@ -90,7 +96,7 @@ def _probe_together(
         dummies_by_group[entry.group_index].append(dummy)
     with sparse_gradients.no_invariant_checks(), cpu_as_default_device():
         optimizer = make_optimizer([groups[index] | {"params": params} for index, params in dummies_by_group.items()])
-        optimizer.step()
+        bind_empty_closure(optimizer.step)()
     return [
         describe_param_state(
             optimizer.state[dummy],
@@ -168,7 +174,7 @@ def supports_sparse_update(optimizer: optim.Optimizer, parameter: torch.Tensor, 
         trial_optimizer.state[table][key] = value
     try:
         with sparse_gradients.no_invariant_checks(), cpu_as_default_device():
-            trial_optimizer.step()
+            bind_empty_closure(trial_optimizer.step)()
     except RuntimeError as error:
         raise ConfigError(
             f"{name} cannot train an embedding with sparse=True: {str(error).splitlines()[0]}",

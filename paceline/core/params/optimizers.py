@@ -12,6 +12,7 @@ import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -98,13 +99,16 @@ def check_optimizer_supported(optimizer: optim.Optimizer, *, servers: int = 0) -
                 why="a server creates the optimizer again from its settings: numbers, text and lists of them",
                 fix="--servers 0",
             )
-    closure = inspect.signature(type(optimizer).step).parameters.get("closure")
-    if closure is not None and closure.default is inspect.Parameter.empty:
-        raise ConfigError(
-            f"{type(optimizer).__name__} is not supported: its step() needs a closure",
-            why="a closure computes the loss again within one step, but workers exchange gradients once per step",
-            fix="use SGD, Adam or AdamW",
-        )
+
+
+def requires_closure(step: Callable[..., Any]) -> bool:
+    closure = inspect.signature(step).parameters.get("closure")
+    return closure is not None and closure.default is inspect.Parameter.empty
+
+
+def bind_empty_closure(step: Callable[..., Any]) -> Callable[[], Any]:
+    """Returns a step that needs no argument, for gradients that exist already."""
+    return partial(step, closure=lambda: None) if requires_closure(step) else step
 
 
 def inner_optimizers(optimizer: optim.Optimizer) -> list[optim.Optimizer]:

@@ -227,7 +227,7 @@ def _run_trial_steps(
                     tensor.dtype
                 )
                 tensor.grad = gradient.to_sparse(1) if entry.sparse_row_length else gradient
-            optimizer.step()
+            optimizers.bind_empty_closure(optimizer.step)()
             if shared_keys is not None:
                 carried_state = {
                     t: {key: value for key, value in state.items() if key in shared_keys}
@@ -258,7 +258,7 @@ class HyperparamsInStateMixin(optim.Optimizer):
         for group, stored in zip(groups, stored_groups, strict=True):
             _restore_group_hyperparams(group, stored)
         with step_collectives.mark_step(type(self).__name__), optimizers.lr_scaled(groups, self.paceline_lr_scale):
-            super().step()
+            optimizers.bind_empty_closure(super().step)()
         changed = [name for name, value in vars(self).items() if attributes.get(name) is not value]
         changed += [key for state, key in none_items if state.get(key) is not None]
         for group, before, numbers, stored in zip(groups, user_groups, user_numbers, stored_groups, strict=True):

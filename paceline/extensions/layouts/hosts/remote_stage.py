@@ -230,7 +230,7 @@ class RemoteStage(PipelineStage):
             parameter.grad = gradient
         optimizer = self._optimizers[request.optimizer_index]
         optimizers.load_hyperparameters(optimizer, request.param_group_settings)
-        optimizer.step()
+        optimizers.bind_empty_closure(optimizer.step)()
         return 0.0
 
 

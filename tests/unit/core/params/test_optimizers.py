@@ -18,6 +18,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from paceline.core.params import optimizer_probe, optimizers
+from paceline.core.params.closure_probe import check_required_closure
 from paceline.core.params.flat_layout import FlatLayout, build_layout
 from paceline.core.params.optimizers import OptimizerStateItem
 from paceline.errors import ConfigError
@@ -217,7 +218,7 @@ def test_unshareable_state_is_rejected_by_key() -> None:
 
 def test_lbfgs_is_rejected_with_alternative() -> None:
     with pytest.raises(ConfigError, match="LBFGS") as caught:
-        optimizers.check_optimizer_supported(optim.LBFGS([torch.zeros(1)]))
+        check_required_closure(optim.LBFGS([torch.zeros(1)]))
     assert "Adam" in caught.value.fix
 
 
