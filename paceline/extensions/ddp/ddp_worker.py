@@ -104,6 +104,7 @@ class DdpWorker(Worker):
             runtime.show_notice,
         )
         self._snapshotter.closure_results.append(self.closure_result)
+        self._snapshotter.follows_all_generators = not self.log.began_before_0_7
         self._snapshotter.is_trusted = not self.log.replays_all_steps
         self._weight_edits = WeightEditTracker(self.dist_optimizers, self.job.pace, self._report_lost_edit)
         self.extensions.append(self._weight_edits)
@@ -593,7 +594,10 @@ class DdpWorker(Worker):
             self._weight_edits.save_all_edits()
 
 
-_TAKEOVER_REASON = "paceline takes over an optimizer in the forward or backward pass before its first step"
+_TAKEOVER_REASON = (
+    "paceline takes over an optimizer in the pass before its first step, or if a trial shows that it calls its closure "
+    "once and does not use the loss"
+)
 _NOT_SAVED_WARNING = format_warning(
     "this optimizer's training is not saved: its first step has a closure, or follows no loss.backward()",
     why=_TAKEOVER_REASON,

@@ -1,4 +1,5 @@
-"""Decides whose frames a snapshot reads. An installed package that runs the training loop counts as the user's code."""
+"""Decides whose frames a snapshot reads. An installed package counts as the user's code if it runs the training loop,
+or a generator around a loader."""
 
 from __future__ import annotations
 
@@ -11,8 +12,9 @@ from paceline.core.interpreter.stack_frames import is_user_code, script_frames
 from paceline.core.process.user_traceback import add_user_code
 from paceline.core.variables.object_attributes import is_captured_library
 from paceline.extensions.ddp.libraries import ADAPTED_PACKAGES
+from paceline.system.loaded_modules import module_globals
 
-_NEVER_FOLLOWED = frozenset(("torch", *ADAPTED_PACKAGES, *sys.stdlib_module_names))
+_NEVER_FOLLOWED = frozenset(("torch", "paceline", *ADAPTED_PACKAGES, *sys.stdlib_module_names))
 
 
 def is_followed(frame: FrameType) -> bool:
@@ -28,13 +30,18 @@ def follow_running_packages() -> list[str]:
         is_main = frame.f_globals.get("__name__") == "__main__"
         if is_user_code(code) or not (is_main or innermost_loop_head(code, frame.f_lasti) is not None):
             continue
-        package = str(frame.f_globals.get("__package__") or "").partition(".")[0]
-        name = package or str(frame.f_globals.get("__name__"))
-        if name not in _NEVER_FOLLOWED:
-            directories = getattr(sys.modules.get(package), "__path__", ())
-            add_user_code([os.path.join(directory, "") for directory in directories] or [code.co_filename])
-        elif is_main:
+        if not follow_package(frame) and is_main:
             add_user_code([code.co_filename])
         if not (is_followed(frame) or innermost_loop_head(code, frame.f_lasti) is None):
             unfollowed.append(f"the loop in {frame.f_globals.get('__name__')}.{code.co_qualname}")
     return unfollowed
+
+
+def follow_package(frame: FrameType) -> bool:
+    """Makes the frame's package count as the user's code. Returns False for one that is never followed."""
+    package = str(frame.f_globals.get("__package__") or "").partition(".")[0]
+    if (package or str(frame.f_globals.get("__name__"))) in _NEVER_FOLLOWED:
+        return False
+    directories = module_globals(sys.modules.get(package)).get("__path__", ())
+    add_user_code([os.path.join(directory, "") for directory in directories] or [frame.f_code.co_filename])
+    return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -19,17 +20,20 @@ from paceline.core.interpreter.iterator_positions import (
 from paceline.core.interpreter.stack_frames import (
     VariableScope,
     can_read_loops,
+    frame_locals,
     loop_iterators,
     user_scopes_on_stack,
 )
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.object_attributes import can_capture_attributes, state_attributes
-from paceline.extensions.ddp.followed_packages import follow_running_packages, is_followed
+from paceline.extensions.ddp.followed_packages import follow_package, follow_running_packages, is_followed
 from paceline.extensions.ddp.loader_positions import TrackedBatches
 
 # Iterators that have no position of their own, or whose position can be set to any number.
 _FREE_ITERATOR_TYPES = (TrackedBatches, enumerate, itertools.islice, zip, map, filter)
+# The generators of these progress bars only pass items on, so a snapshot needs only the iterators within them.
+_PROGRESS_BAR_PACKAGES = ("tqdm", "rich")
 
 
 @dataclass
@@ -37,18 +41,47 @@ class ScriptPosition:
     """Where a script is during a step. A replay can skip between two positions with the same ``signature``. Holds
     references to the script's values, which keeps them alive."""
 
+    follows_all_generators: bool = True  # False in a run that 0.6.0 or earlier has begun, whose snapshots lack some
     scopes: dict[str, VariableScope] = field(default_factory=dict)
     signature: list[Any] = field(default_factory=list)
     loop_counters: list[int] = field(default_factory=list)
     iterator_objects: list[Any] = field(default_factory=list)  # iterators that keep their position in attributes
     immovable_iterators: list[str] = field(default_factory=list)
+    library_generators: list[GeneratorType[Any, Any, Any]] = field(default_factory=list)  # not followed
 
     def has_generator(self, generator: GeneratorType[Any, Any, Any]) -> bool:
         return any(scope.frame is generator.gi_frame for scope in self.scopes.values())
 
 
-def find_script_position() -> ScriptPosition:
-    position = ScriptPosition(immovable_iterators=follow_running_packages())
+def find_script_position(*, follows_all_generators: bool) -> ScriptPosition:
+    while True:
+        position = _find_position_in_followed_code(ScriptPosition(follows_all_generators))
+        frames = [each.gi_frame for each in position.library_generators if each.gi_frame and _wraps_loader(each)]
+        if not (follows_all_generators and any(follow_package(frame) and is_followed(frame) for frame in frames)):
+            return position
+
+
+def _wraps_loader(generator: GeneratorType[Any, Any, Any], depth: int = 8) -> bool:
+    """True if the generator reads a loader, also through other iterators."""
+    if (frame := generator.gi_frame) is None or not generator.gi_suspended:
+        return False
+    pending = [generator.gi_yieldfrom, *loop_iterators(frame), *frame_locals(frame).values()]
+    while pending:
+        kind = type(value := pending.pop())
+        if kind is TrackedBatches or (kind is GeneratorType and depth and _wraps_loader(value, depth - 1)):
+            return True
+        if kind in (*_FREE_ITERATOR_TYPES, tuple):
+            pending += gc.get_referents(value)
+    return False
+
+
+def _is_progress_bar(generator: GeneratorType[Any, Any, Any]) -> bool:
+    module = "" if generator.gi_frame is None else str(generator.gi_frame.f_globals.get("__name__"))
+    return module.partition(".")[0] in _PROGRESS_BAR_PACKAGES
+
+
+def _find_position_in_followed_code(position: ScriptPosition) -> ScriptPosition:
+    position.immovable_iterators += follow_running_packages()
     user_scopes = user_scopes_on_stack()
     position.scopes = {name: VariableScope(scope.module_globals, scope.frame) for name, scope in user_scopes.items()}
     for scope in user_scopes.values():
@@ -80,7 +113,7 @@ def _add_frame(position: ScriptPosition, frame: FrameType) -> None:
 def _generators_in(scope: VariableScope) -> Iterator[GeneratorType[Any, Any, Any]]:
     for value in scope.read_variables().values():
         kind: type = type(value)
-        is_holder = not isinstance(value, type) and can_capture_attributes(kind)
+        is_holder = not issubclass(kind, type) and can_capture_attributes(kind)
         for each in (value, *((state_attributes(value) or {}).values() if is_holder else ())):
             if type(each) is GeneratorType:
                 yield each
@@ -91,10 +124,17 @@ def is_suspended_in_script(generator: GeneratorType[Any, Any, Any]) -> bool:
 
 
 def _add_generator(position: ScriptPosition, generator: GeneratorType[Any, Any, Any]) -> None:
-    if is_suspended_in_script(generator) and not position.has_generator(generator):
+    if not is_suspended_in_script(generator):
+        position.library_generators += [generator] * (not _is_progress_bar(generator))
+    elif not position.has_generator(generator):
         assert generator.gi_frame is not None
         _add_frame(position, generator.gi_frame)
-        if generator.gi_yieldfrom is not None and not isinstance(generator.gi_yieldfrom, TrackedBatches):
+        inner = generator.gi_yieldfrom
+        if position.follows_all_generators and type(inner) is GeneratorType:
+            _add_generator(position, inner)
+            if is_suspended_in_script(inner):
+                return
+        if inner is not None and not isinstance(inner, TrackedBatches):
             position.immovable_iterators.append(f"the yield from in {generator.__qualname__}")
 
 
@@ -107,8 +147,7 @@ def _add_iterator(position: ScriptPosition, outer: Any) -> None:
         position.signature.append(kind.__name__)
         if kind is GeneratorType:
             _add_generator(position, iterator)
-            module = "" if iterator.gi_frame is None else str(iterator.gi_frame.f_globals.get("__name__"))
-            if not (is_suspended_in_script(iterator) or module.startswith(("tqdm", "rich"))):
+            if not (is_suspended_in_script(iterator) or _is_progress_bar(iterator)):
                 position.immovable_iterators.append(f"the generator {iterator.__qualname__}")
         elif kind in _FREE_ITERATOR_TYPES:
             continue

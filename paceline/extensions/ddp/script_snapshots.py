@@ -99,6 +99,7 @@ class ScriptSnapshotter:
         self._unsaved_notices = UnsavedVariableNotices(show_notice)
         self._position = ScriptPosition()  # set only inside ``_at_current_position``
         self._variables = VariableTracker(self._new_capture, self._scopes)
+        self.follows_all_generators = True
         self.is_trusted = True  # False once a skip has failed: snapshots then lack something
         self.unsaved_names: list[str] = []  # names of the values that the latest snapshot could not save
         self._values_after_restore: DescribedVariables | None = None
@@ -135,8 +136,11 @@ class ScriptSnapshotter:
         objects = {f"{kind}_{index}": item for kind, items in lists.items() for index, item in enumerate(items)}
         return self._position.scopes | {_TRAINING_SCOPE: VariableScope(objects)}
 
+    def _find_position(self) -> ScriptPosition:
+        return find_script_position(follows_all_generators=self.follows_all_generators)
+
     def _at_current_position(self, action: Callable[[], Any]) -> Any:
-        self._position = find_script_position()
+        self._position = self._find_position()
         try:
             self._variables.record_initial_values()
             return action()
@@ -147,7 +151,7 @@ class ScriptSnapshotter:
 
     def has_unsaved_model_copy(self) -> bool:
         return self._model_copies.has_unsaved_copy(
-            lambda: VariablesView(find_script_position().scopes, self._new_capture())
+            lambda: VariablesView(self._find_position().scopes, self._new_capture())
         )
 
     def take(self, num_calls: tuple[int, int], step_kind: tuple[int, ...]) -> ScriptSnapshot:
@@ -292,7 +296,11 @@ class ScriptSnapshotter:
         self._loaders.epoch = saved.epoch
         self._values_after_restore = view.describe_live_variables()
         self._tensors_after_restore = weakref.WeakValueDictionary(
-            {key: value for key, value in view.value_capture.values_by_id.items() if isinstance(value, torch.Tensor)}
+            {
+                key: value
+                for key, value in view.value_capture.values_by_id.items()
+                if issubclass(type(value), torch.Tensor)
+            }
         )
 
     def names_changed_since_restore(

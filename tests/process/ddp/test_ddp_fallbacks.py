@@ -171,12 +171,32 @@ def test_address_of_unreachable_object_is_named(runner: Runner) -> None:
     assert "`where`" in ended.err
 
 
-def test_script_with_closure_in_each_step_is_resumed(runner: Runner) -> None:
+# It requires its closure, expects all gradients, and counts its steps in the group.
+OWN_OPTIMIZER = """
+class Descent(torch.optim.Optimizer):
+    def step(self, closure):
+        loss = closure()
+        for group in self.param_groups:
+            group["count"] += 1
+            for parameter in group["params"]:
+                parameter.data -= parameter.grad * (group["count"] <= 30)
+        return loss
+
+optimizer = Descent(module.parameters(), {"lr": 1.0, "count": 0})
+"""
+SUBCLASS = "optimizer = type('Descent', (torch.optim.SGD,), {})(module.parameters(), lr=1.0)\n"
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "num_workers"), [("", 1), (SUBCLASS, 2), (OWN_OPTIMIZER, 2)], ids=["SGD", "subclass", "own"]
+)
+def test_script_with_closure_in_each_step_is_resumed(optimizer: str, num_workers: int, runner: Runner) -> None:
     loop = """
 def closure():
     optimizer.zero_grad()
-    (loss := -model(torch.ones(1, 1)).sum()).backward()
-    return loss
+    scale = 1 + rank - (size - 1) / 2
+    (loss := -model(torch.full((1, 1), scale)).sum()).backward()
+    return loss / scale
 
 losses = []
 for step in range(30):
@@ -184,6 +204,72 @@ for step in range(30):
     assert module.weight.grad is not None
 finish(losses)
 """
-    ended = stop_and_resume(runner, SETUP + loop)
-    assert results(ended) == [[30.0, [-float(step) for step in range(30)]]]
+    ended = stop_and_resume(runner, SETUP + optimizer + loop, num_workers)
+    assert results(ended) == [[30.0, [-float(step) for step in range(30)]]] * num_workers
     assert "warning:" not in ended.err
+
+
+LOADER_WRAPPERS = """
+import sys, time
+
+class Bar:
+    def __init__(self, items):
+        self.items, self.count, self.start, self.file = items, 0, time.time(), sys.stdout
+
+    def __iter__(self):
+        for item in self.items:
+            yield item
+            self.count += 1
+
+def prefetch(loader):
+    batches = iter(loader)
+    ahead = next(batches)
+    for batch in batches:
+        yield ahead
+        ahead = batch
+    yield ahead
+
+def repeat(loader):
+    while True:
+        yield from prefetch(loader)
+"""
+LOOPS_WITH_WRAPPER = {
+    "bar": "for epoch in Bar(range(5)):\n  for index, batch in (bar := Bar(enumerate(loader))):\n"
+    "    assert index == bar.count == batch",
+    "prefetch": "for epoch in range(5):\n  for index, batch in enumerate(prefetch(loader)):\n    assert index == batch",
+    "next": "batches = repeat(loader)\nfor step in range(30):\n    batch = next(batches)",
+}
+
+
+def install_loader_wrappers(runner: Runner, loop: str) -> tuple[str, str]:
+    """Returns the script and a directory for PYTHONPATH. The script's last result counts the steps of its process."""
+    (package := runner.cwd / "site-packages" / "wrappers").mkdir(parents=True)
+    (package / "__init__.py").write_text(LOADER_WRAPPERS)
+    script = f"""{SETUP}
+from wrappers import Bar, prefetch, repeat
+loader, seen = torch.utils.data.DataLoader(range(6)), []
+{LOOPS_WITH_WRAPPER[loop]}
+    seen.append(int(batch))
+    os.environ["COUNT"] = str(int(os.environ.get("COUNT", 0)) + 1)
+    train_step()
+finish(seen, int(os.environ["COUNT"]))
+"""
+    return script, str(package.parent)
+
+
+@pytest.mark.parametrize("loop", LOOPS_WITH_WRAPPER)
+def test_resume_skips_steps_within_generator_of_library(loop: str, runner: Runner) -> None:
+    script, path = install_loader_wrappers(runner, loop)
+    ended = stop_and_resume(runner, script, PYTHONPATH=f"{path}:{os.environ['PYTHONPATH']}")
+    assert results(ended) == [[30.0, [*range(6)] * 5, 2 + 10]]
+    assert "warning:" not in ended.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loop", ["bar", "prefetch"])
+def test_run_of_version_0_6_replays_generator_of_library(loop: str, release, runner: Runner) -> None:
+    script, path = install_loader_wrappers(runner, loop)
+    options = ("--workers", "1", "--steps", "20", "--checkpoint-every", "20")
+    assert runner.start_run(script, *options, PYTHONPATH=f"{path}:{release('0.6.0')}").end().code == 0
+    ended = runner.python("-m", "paceline", "resume", "--steps", "99", PYTHONPATH=f"{path}:{os.environ['PYTHONPATH']}")
+    assert results(ended) == [[30.0, [*range(6)] * 5, 30]]
