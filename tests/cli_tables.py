@@ -69,7 +69,7 @@ def _command_flag_rows() -> Iterator[tuple[str, ...]]:
 def _option_row(label: str, text: str) -> tuple[str, ...]:
     field = flag_to_job_field(parse_option_label(label)[0])
     variable = f"`{env_var_name(field)}`" if field in (*OPTIONS, *OUTPUT_SWITCHES, "auto", "config") else ""
-    key = f"`{OPTIONS[field].name}`" if field in OPTIONS else ""
+    key = f"`{OPTIONS[field].name}`" if field in OPTIONS else "`auto`" * (field == "auto")
     return f"`{label}`", variable, key, *_default_and_meaning(text)
 
 

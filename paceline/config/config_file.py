@@ -14,7 +14,8 @@ from pathlib import Path
 import msgspec
 
 from paceline.config.job import DEPRECATED_OPTION, FIELD_ALIASES, OPTIONS, Job, option_name
-from paceline.config.value_types import TEXT, ValueType
+from paceline.config.name_suggestions import flag_to_key, suggest_option_name
+from paceline.config.value_types import SWITCH, TEXT, ValueType
 from paceline.errors import ConfigError, UsageError
 
 JOB_KEYS = ("name", *OPTIONS)
@@ -22,8 +23,17 @@ CONFIG_KEYS = ("script", "args", *JOB_KEYS)
 _TYPES_BY_KEY = {
     "script": TEXT,
     "args": ValueType(toml=(tuple[str, ...], "a list of strings", '["--lr", "0.1"]')),
+    "auto": SWITCH,
     "name": TEXT,
     **{field: option.value_type for field, option in OPTIONS.items()},
+}
+_FIX_BY_COMMAND_LINE_OPTION = {
+    "dry_run": "pass --dry-run",
+    "quiet": "pass --quiet, or export PACELINE_QUIET=1",
+    "json": "pass --json, or export PACELINE_JSON=1",
+    "all": "pass --all",
+    "config": "copy the other file's options into this one",
+    "resume": "use paceline resume, or under torchrun export PACELINE_RESUME=last",
 }
 _QUOTES = "\"'"
 OPTIONS_WITH_AUTO = ("workers", "pace", "codec")
@@ -166,16 +176,8 @@ def _convert_value(path: Path, key: str, value: object) -> object:
         return value
     if isinstance(value, str) and len(value) > _MAX_VALUE_LENGTH:
         raise ConfigError(f"{path}: {key} has {len(value):,} characters; the limit is {_MAX_VALUE_LENGTH:,}")
-    if key not in CONFIG_KEYS:
-        keys = [option_name(name) for name in CONFIG_KEYS if name != DEPRECATED_OPTION]
-        close_matches = difflib.get_close_matches(key.replace("-", "_"), keys, n=1)
-        raise ConfigError(
-            f"{path} has an unknown key {key!r}",
-            why=f"the keys are {', '.join(keys)}",
-            fix=f"{close_matches[0]} = {_truncate(json.dumps(value, ensure_ascii=False, default=str))}"
-            if close_matches
-            else "",
-        )
+    if key not in _TYPES_BY_KEY:
+        raise _unknown_key_error(path, key, value)
     value_type, expected, example = _TYPES_BY_KEY[key].toml
     try:
         converted = msgspec.convert(value, value_type)
@@ -186,3 +188,21 @@ def _convert_value(path: Path, key: str, value: object) -> object:
             f"{path}: {key} is {_truncate(repr(value))}; it must be {expected}", fix=f"{key} = {_truncate(example)}"
         ) from None
     return _TYPES_BY_KEY[key].parse(converted) if value_type is str else converted
+
+
+def _unknown_key_error(path: Path, key: str, value: object) -> ConfigError:
+    if fix := _FIX_BY_COMMAND_LINE_OPTION.get(flag_to_key(key)):
+        return ConfigError(
+            f"{path} cannot set {key!r}",
+            why="a config file has the settings of a run, and this is an option of a command",
+            fix=f"delete that line, and {fix}",
+        )
+    keys = [option_name(name) for name in _TYPES_BY_KEY if name != DEPRECATED_OPTION]
+    meant = suggest_option_name(key, keys)
+    return ConfigError(
+        f"{path} has an unknown key {key!r}",
+        why=f"the keys are {', '.join(keys)}",
+        fix=f"{meant} = {_truncate(json.dumps(value, ensure_ascii=False, default=str))}"
+        if meant
+        else 'delete that line. Options of the script belong in args, as in args = ["--lr", "0.1"]',
+    )

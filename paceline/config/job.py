@@ -6,7 +6,6 @@ Flags, environment variables, config keys and ``--help`` come from these declara
 
 from __future__ import annotations
 
-import difflib
 import math
 import os
 from collections.abc import Callable, Mapping
@@ -29,6 +28,7 @@ from paceline.config.ddp_scripts import (
     check_ddp_script_settings,
     check_torch_group_settings,
 )
+from paceline.config.name_suggestions import suggest_option_name
 from paceline.config.option import HelpGroup, Option
 from paceline.config.value_types import (
     ACCELERATE_VARIABLES,
@@ -126,12 +126,12 @@ def check_option_names(
     options."""
     for name in sorted(options.keys() - valid_names):
         names = sorted(map(option_name, valid_names - {DEPRECATED_OPTION}))
-        close_matches = difflib.get_close_matches(name, names, n=1)
+        meant = suggest_option_name(name, names)
         raise UsageError(
             f"{caller} has no option {name!r}",
             why=f"its options are {', '.join(names)}",
             fix=fixes.get(name, ""),
-            options={close_matches[0]: options[name]} if close_matches else {},
+            options={meant: options[name]} if meant else {},
         )
 
 

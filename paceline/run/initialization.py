@@ -49,7 +49,8 @@ def init(**options: Any) -> Run:
     """
     options = translate_old_options(options)
     valid_names = OPTIONS.keys() - _COMMAND_LINE_ONLY_OPTIONS.keys()
-    check_option_names("paceline.init", options, valid_names, _COMMAND_LINE_ONLY_OPTIONS)
+    fixes = _COMMAND_LINE_ONLY_OPTIONS | {"auto": "paceline run --auto SCRIPT; under torchrun: export PACELINE_AUTO=1"}
+    check_option_names("paceline.init", options, valid_names, fixes)
     if isinstance(pace := options.get("pace"), str) and pace != "auto":
         parse_pace(pace)
     if contexts.is_importing_main:

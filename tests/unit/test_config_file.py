@@ -163,6 +163,13 @@ def test_load_accepts_partial_file(tmp_path: Path) -> None:
     ("text", "error", "message"),
     [
         ("wrokers = 4", ConfigError, "fix:   workers = 4"),
+        ("auto = 'true'", ConfigError, "fix:   auto = true"),
+        ("PACELINE_AUTO = true", ConfigError, "fix:   auto = true"),
+        ("num_workers = 4", ConfigError, "fix:   workers = 4"),
+        ("nproc-per-node = 4", ConfigError, "fix:   workers = 4"),
+        ("max_steps = 4", ConfigError, "fix:   steps = 4"),
+        ("model = 'gpt2'", ConfigError, "Options of the script belong in args"),
+        ("dry-run = true", ConfigError, "delete that line, and pass --dry-run"),
         ("until-loss = 4", ConfigError, "fix:   until_loss = 4"),
         ("workers = 'two'", ConfigError, "workers is 'two'; it must be an integer"),
         ("workers = true", ConfigError, "workers is True; it must be an integer"),

@@ -31,21 +31,11 @@ from paceline.cli.parsing.options import (
 )
 from paceline.cli.parsing.script_inspection import possible_option_names, script_reads_arguments
 from paceline.config import DEPRECATED_OPTION, OPTION_NAMES, OPTIONS
+from paceline.config.name_suggestions import LAUNCHER_FLAG_ALIASES
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.errors import UsageError
 
-OPTION_ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's option
-    "-n": "--workers",
-    "-np": "--workers",
-    "--nproc-per-node": "--workers",
-    "--nproc": "--workers",
-    "--num-processes": "--workers",
-    "--num-cpu-threads-per-process": "--threads",
-    "--max-restarts": "--restarts",
-    "--log-dir": "--run-dir",  # logs are in each run's directory
-    "--module": MODULE_FLAG,
-    "-q": "--quiet",
-}
+OPTION_ALIASES = LAUNCHER_FLAG_ALIASES | {"--module": MODULE_FLAG, "-q": "--quiet"}
 FORMER_FLAGS = {"--" + field.replace("_", "-"): option_to_flag(field) for field in OPTION_NAMES}
 _FORMER_COMMANDS = {"rows": "embeddings"}
 # Commands whose first argument is a script or the name of a demo. All later arguments belong to the script.
@@ -278,6 +268,12 @@ def _unknown_option_error(word: str, known_flags: Collection[str], tokens: Seque
     suggestion = closest_match(word, known_flags)
     script, moved = _move_flags_after_script(tokens, known_flags)
     is_script_arg = script is not None and word.strip("-").replace("_", "-") in possible_option_names(script)
+    if word == "--auto" and not is_script_arg:  # the closest spelling would be --audit
+        return UsageError(
+            "this command does not take --auto",
+            why="it chooses the options of a new run: paceline run --auto SCRIPT",
+            fix=help,
+        )
     if word in FOREIGN_FLAG_HINTS and not is_script_arg:
         why, fix = FOREIGN_FLAG_HINTS[word]
         return UsageError(what, why=why, fix=fix)

@@ -510,7 +510,10 @@ Examples:
         options=merge_option_tables(
             {"Options": JSON_OPTION},
             JOB_OPTIONS,
-            {"Common": CONFIG_OPTION, "Output": {"--all": "also show the options that have their default value"}},
+            {
+                "Common": AUTO_OPTION | CONFIG_OPTION,
+                "Output": {"--all": "also show the options that have their default value"},
+            },
         ),
         epilogue="""\
 Examples:

@@ -169,6 +169,8 @@ def resolve_options(
     """
     config = config or _config_path(flags, environment)
     file = config_file.load_config(Path(config)) if config else {}
+    if accepts_auto:
+        file = _expand_auto_key(file, environment)
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     auto = options_set_to_auto(flags, environment, ("pace", "codec"), config) if accepts_auto else []
@@ -258,7 +260,15 @@ def source_of_auto(option: str, flags: Flags, environment: Mapping[str, str], co
     config = config or _config_path(flags, environment)
     if config is None or option not in config_file.OPTIONS_WITH_AUTO or not Path(config).is_file():
         return ""  # a pipe can be read only once
-    return config if config_file.load_config(Path(config)).get(option) == "auto" else ""
+    file = _expand_auto_key(config_file.load_config(Path(config)), environment)
+    return config if file.get(option) == "auto" else ""
+
+
+def _expand_auto_key(file: dict[str, object], environment: Mapping[str, str]) -> dict[str, object]:
+    """Adds the settings that ``auto = true`` stands for. An option's own key wins, and so does PACELINE_AUTO."""
+    if not file.get("auto") or environment.get(env_var_name("auto")):
+        return file
+    return {**dict.fromkeys(_OPTIONS_OF_AUTO, "auto"), **file}
 
 
 def runs_root_directory(flags: Flags) -> Path:

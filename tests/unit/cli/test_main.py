@@ -144,6 +144,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
         ("-m pkg.train", ["fix:   paceline run -m pkg.train\n"]),
         ("plan --standalone train.py", ["--standalone is an option of torchrun; only paceline run takes those"]),
         ("run --wrokers 4 a.py", ["unknown option '--wrokers'", "fix:   paceline run --workers 4 a.py\n"]),
+        ("resume --auto", ["does not take --auto", "fix:   paceline resume --help\n"]),
         ("run --zoom", ["unknown option '--zoom'", "fix:   paceline run --help\n"]),
         ("run --lr 0.1 train.py", ["unknown option '--lr'", "fix:   paceline run train.py --lr 0.1\n"]),
         ("run -n 2 --lr 1 --quiet train.py -x", ["fix:   paceline run -n 2 --quiet train.py --lr 1 -x\n"]),

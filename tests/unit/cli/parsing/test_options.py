@@ -7,17 +7,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from paceline.cli.parsing.command_table import COMMANDS
 from paceline.cli.parsing.options import (
     BOOLEAN_OPTIONS,
     OPTION_FIELDS,
     OutputFlags,
     env_var_name,
+    option_descriptions,
+    parse_option_label,
     resolve_options,
     resolve_output_flags,
     unknown_env_var_warnings,
 )
 from paceline.config import Job
-from paceline.errors import UsageError
+from paceline.errors import ConfigError, UsageError
 from paceline.paces import Bounded
 
 SOURCES = ("flag", "environment", "file")
@@ -275,3 +278,31 @@ def test_limit_that_earlier_versions_saved_does_not_refuse_more_hosts(tmp_path: 
 def test_advertised_address_is_checked(flags: dict[str, str], message: str) -> None:
     with pytest.raises(UsageError, match=message):
         resolve_options({"hosts": "a,b", **flags}, {}).to_job("train")
+
+
+@pytest.mark.parametrize(
+    ("text", "environment", "flags"),
+    [
+        ("auto = true", {}, {"auto": True}),
+        ("auto = false", {}, {}),
+        ("codec = 'int4'\nauto = true\nscale_lr = 1", {}, {"auto": True, "codec": "int4", "scale_lr": "1"}),
+        ("auto = true", {"PACELINE_PACE": "local:4"}, {"auto": True, "pace": "local:4"}),
+        ("auto = true", {"PACELINE_AUTO": "0"}, {}),
+        ("[auto]\npace = 'auto'", {}, {"pace": "auto"}),
+    ],
+)
+def test_auto_in_config_file_equals_flag(
+    tmp_path: Path, text: str, environment: dict[str, str], flags: dict[str, Any]
+) -> None:
+    (path := tmp_path / "job.toml").write_text(text)
+    actual = resolve_options({"config": str(path)}, environment, accepts_auto=True)
+    expected = resolve_options(flags, {}, accepts_auto=True)
+    assert (actual.values, actual.auto) == (expected.values, expected.auto)
+
+
+def test_config_file_takes_or_explains_each_flag_of_run(tmp_path: Path) -> None:
+    for label in option_descriptions(COMMANDS["run"].options):
+        key = parse_option_label(label)[0][2:].replace("-", "_")
+        (path := tmp_path / "job.toml").write_text(f"{key} = [[]]")
+        with pytest.raises(ConfigError, match=r"it must be|cannot set"):
+            resolve_options({}, {}, str(path))
