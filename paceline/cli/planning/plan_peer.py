@@ -15,7 +15,7 @@ from paceline.cli.terminal.formatting import count_with_plural_noun
 _SIZE_RATIO_BY_CODEC = {"none": 1.0, "int4": 1 / 7}
 _SLOW_NETWORK_ADVICE = (  # docs/performance.md, "Slow networks"
     "  on this network, this machine alone may reach a loss sooner than both; compare the loss after the same time",
-    "      to send less, and while the machines compute: --pace auto --codec auto",
+    "      to send less, and while the machines compute: --auto",
 )
 
 

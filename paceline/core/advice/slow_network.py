@@ -50,8 +50,9 @@ class SlowNetworkCheck:
 
 
 def slow_network_advice(job: Job, network_fraction: float) -> str:
-    """Returns ``the network takes 94 % of the time: use --pace auto --codec auto``."""
-    options = _format_options(job, _options_that_send_less(job))
+    """Returns ``the network takes 94 % of the time: use --auto``."""
+    values = _options_that_send_less(job)
+    options = _format_auto_flag(job) if values.get("pace") == "auto" else _format_options(job, values)
     return f"the network takes {100 * network_fraction:.0f} % of the time: use {options or 'a larger batch_size'}"
 
 
@@ -62,6 +63,14 @@ def scale_lr_note(job: Job) -> str:
         return ""
     option = _format_options(job, {"scale_lr": "auto"})
     return f"note: if the script's learning rate is made for one worker, {option} should reach a loss sooner"
+
+
+def _format_auto_flag(job: Job) -> str:
+    """Also names the options to remove, since an option's own flag wins over ``--auto``."""
+    flag = "PACELINE_AUTO=1" if job.engine == "torchrun" else "--auto"
+    values = {"pace": str(job.pace), "codec": job.codec}
+    own_flags = _format_options(job, {name: value for name, value in values.items() if value not in ("sync", "none")})
+    return f"{flag} in place of {own_flags}" if own_flags else flag
 
 
 def _format_options(job: Job, options: dict[str, str]) -> str:

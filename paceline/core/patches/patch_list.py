@@ -171,7 +171,7 @@ TRIAL_END = Patch(
     "torch:save",
     "safetensors.torch:serialize_file",
     "os:mkdir",
-    when="in the trial run of `--pace auto` on several machines; it acts after the first step",
+    when="in the trial run of `--auto` on several machines; it acts after the first step",
     why="the trial ends before the script saves a checkpoint, which the real run might load",
 )
 HIDDEN_FILES = Patch(

@@ -261,7 +261,7 @@ def test_prediction_starts_from_fastest_sync_config() -> None:
         "      if the other machine is as fast as this one, with 2 workers on each:",
         "      --hosts localhost:2,node7:2",
         "  on this network, this machine alone may reach a loss sooner than both; compare the loss after the same time",
-        "      to send less, and while the machines compute: --pace auto --codec auto",
+        "      to send less, and while the machines compute: --auto",
     ]
     assert other.speedup_prediction_lines([]) == ["link  node7: 70 MB/s each way at once, 0.30 ms"]
 

@@ -23,7 +23,7 @@ def messages_by_time(network_times_s: list[float], paused_until_s: float = 0.0) 
 
 
 def test_slow_network_is_reported_once_in_first_minute() -> None:
-    assert messages_by_time([3.0] * 100) == {20: "the network takes 75 % of the time: use --pace auto --codec auto"}
+    assert messages_by_time([3.0] * 100) == {20: "the network takes 75 % of the time: use --auto"}
 
 
 def test_slow_network_is_reported_if_it_begins_later() -> None:
@@ -42,7 +42,8 @@ def test_single_outage_is_not_reported(num_steps_before: int) -> None:
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ({"engine": "torchrun"}, "PACELINE_PACE=auto PACELINE_CODEC=auto"),
+        ({"engine": "torchrun"}, "PACELINE_AUTO=1"),
+        ({"pace": "async", "codec": "bf16"}, "--auto in place of --pace async --codec bf16"),
         ({"split_batches": True}, "--codec auto"),
         ({"batches_per_step": 2}, "a larger batch_size"),
         ({"step_times": "1,1"}, "--codec int4"),
