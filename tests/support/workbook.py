@@ -7,10 +7,11 @@ import zipfile
 
 
 def workbook(
-    *, hidden: str = "", calculates: bool = False, merged: str = "", **sheets: list[list[str | float]]
+    *, hidden: str = "", calculates: bool = False, merged: str = "", strays: str = "", **sheets: list[list[str | float]]
 ) -> bytes:
     """Returns a minimal Excel workbook with these rows by sheet. ``hidden``: a hidden sheet. ``calculates``: the file
     asks Excel to calculate its formulas. ``merged``: the merged cells of each sheet, such as "A2:A3 B1:C1".
+    ``strays``: further cells of the last sheet, such as "Z99 XFD1048576"; each holds 7.
 
     "=A1*2" is a formula that has no result yet, "=A1*2 -> 6" one with a result.
     """
@@ -42,6 +43,8 @@ def workbook(
             f"<row>{''.join(_cell(f'{chr(65 + column)}{line}', cell) for column, cell in enumerate(row))}</row>"
             for line, row in enumerate(rows, 1)
         )
+        if at == len(sheets):
+            lines += "".join(f"<row>{_cell(reference, 7)}</row>" for reference in strays.split())
         parts[f"xl/worksheets/{at}.xml"] = (
             f'<worksheet xmlns="{main}"><sheetData>{lines}</sheetData>{merges}</worksheet>'
         )

@@ -62,7 +62,7 @@ def find_titles(frame: Any, headers: Sequence[int], num_title_rows: int) -> dict
     the first table has its title. Returns position -> text."""
     if not headers:
         return {}
-    num_cells = frame.notna().sum(axis=1).to_numpy()
+    num_cells = (frame.notna() & ~frame.isin([""])).sum(axis=1).to_numpy()  # columns read as text have ""
     sparse = frame[num_cells == 1]
     row_by_position = dict(zip(sparse.index, frame_to_text_rows(sparse), strict=True))
     numeric_columns = _find_numeric_columns(frame)
@@ -83,11 +83,13 @@ def find_suspected_footnotes(frame: Any, headers: Sequence[int], empty_rows: Col
     ``frame``: the rows that are kept. Returns position -> text."""
     if frame.empty:
         return {}
-    num_cells = frame.notna().sum(axis=1).to_numpy()
+    num_cells = (frame.notna() & ~frame.isin([""])).sum(axis=1).to_numpy()  # columns read as text have ""
     is_short = num_cells < min(num_cells[0], np.percentile(num_cells, 75))
     columns = zip(*frame_to_text_rows(frame[~is_short].head(NUM_SAMPLED_ROWS)), strict=True)
     has_phrases = [median(len(cell.split()) for cell in cells) > 1 for cells in columns]
     gaps = empty_rows if 2 * len(empty_rows) < len(frame) else ()  # not in a double-spaced file
+    below_gaps = frame.index[1:][np.diff(frame.index) > 1]
+    position_below_only_gap = below_gaps[0] if len(below_gaps) == 1 else None
     notes = {}
     for start, stop in pairwise([0, *frame.index.searchsorted(headers), len(frame)]):
         last_rows = range(stop - 1, max(start, stop - NUM_SAMPLED_ROWS), -1)
@@ -103,6 +105,7 @@ def find_suspected_footnotes(frame: Any, headers: Sequence[int], empty_rows: Col
             is_prose = is_phrase and (not has_phrases[column] or (is_alone and len(row) > 2))
             is_set_off = position - 1 in gaps or (is_alone and stop < len(frame))
             is_note |= bool(cell) and not NUMERIC_CELL_PATTERN.fullmatch(cell) and (is_prose or is_set_off)
+            is_note |= bool(cell) and is_alone and position == position_below_only_gap  # a stray value
             if is_note:
                 notes[position] = cell
     return notes

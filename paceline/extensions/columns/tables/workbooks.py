@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 import zipfile
+import zlib
 from collections.abc import Iterator
 from html import unescape
 from typing import Any, cast
@@ -14,6 +15,12 @@ import pandas as pd
 
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.columns.tables.merged_cells import MergedRange, fill_merged_rows, find_merged_ranges
+from paceline.extensions.columns.tables.stray_cells import (
+    parse_column_letters,
+    remove_strays_from_frame,
+    remove_strays_from_xml,
+    stray_cells_warning,
+)
 from paceline.extensions.columns.tables.table_header import NUM_SAMPLED_ROWS, find_header, parse_first_rows
 
 _XML_PREFIX_PATTERN = r"(?:\w+:)?"  # pattern of an optional XML namespace prefix
@@ -40,16 +47,28 @@ def sheet_to_tsv(data: bytes, sheet: str, source: str) -> tuple[bytes, list[str]
     except python_calamine.PasswordError as error:
         raise _password_protected_error(source) from error
     except python_calamine.CalamineError as error:
+        if b"opendocument.spreadsheet" in data[:200]:  # calamine parses these sheets at once, and hides the cause
+            raise _unreadable_sheet_error(source, error) from error
         raise ConfigError(f"{source} is damaged, or no workbook: {error}", fix="save it again in Excel") from error
     if sheet and sheet not in book.sheet_names:
         raise ConfigError(f"{source} has no sheet {sheet!r}", why=f"its sheets are {', '.join(book.sheet_names[:30])}")
-    name, notice = (sheet, "") if sheet else _choose_default_sheet(book.book, book.sheet_names, source)
-    cells = pd.read_excel(book, sheet_name=name, header=None, dtype=object, keep_default_na=False)
+    try:
+        data, strays_by_sheet = _remove_far_strays(data, [sheet] if sheet else book.sheet_names, source)
+    except (zipfile.BadZipFile, zlib.error) as error:
+        raise ConfigError(f"{source} is damaged: {error}", fix="copy or download it again") from error
+    if strays_by_sheet:
+        book = pd.ExcelFile(io.BytesIO(data), engine="calamine")
+    try:
+        name, notice = (sheet, "") if sheet else _choose_default_sheet(book.book, book.sheet_names, source)
+        cells = pd.read_excel(book, sheet_name=name, header=None, dtype=object, keep_default_na=False)
+    except python_calamine.CalamineError as error:
+        raise _unreadable_sheet_error(source, error) from error
     for row, column, formula in _find_unevaluated_formulas(data, name):
         if row >= len(cells) or column >= cells.shape[1]:
             cells = cells.reindex(index=range(max(row + 1, len(cells))), columns=range(max(column + 1, cells.shape[1])))
         cells.iat[row, column] = formula
-    notices = [notice]
+    cells, strays = remove_strays_from_frame(cells)
+    notices = [notice, stray_cells_warning([*strays, *strays_by_sheet.get(name, [])], source)]
     if ranges := find_merged_ranges(book.book, data, name, cells):
         header_index, _ = find_header(parse_first_rows(_to_tsv(cells.head(NUM_SAMPLED_ROWS)), "\t"), source)
         cells, notice = fill_merged_rows(cells, ranges, header_index, source)
@@ -57,8 +76,37 @@ def sheet_to_tsv(data: bytes, sheet: str, source: str) -> tuple[bytes, list[str]
     return _to_tsv(cells).encode(), list(filter(None, notices)), ranges
 
 
+def _remove_far_strays(data: bytes, sheets: list[str], source: str) -> tuple[bytes, dict[str, list[str]]]:
+    """Returns an .xlsx workbook without the stray cells that make these sheets large, and their names by sheet."""
+    paths = {name: path for name, path in _find_xlsx_sheet_paths(data).items() if name in sheets}
+    if not paths:
+        return data, {}
+    strays_by_sheet = {}
+    xml_by_path = {}
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        for name, path in paths.items():
+            xml, strays = remove_strays_from_xml(archive.read(path), f"sheet {name!r} of {source}")
+            if strays:
+                strays_by_sheet[name] = strays
+                xml_by_path[path] = xml
+        if not strays_by_sheet:
+            return data, {}
+        with zipfile.ZipFile(cleaned := io.BytesIO(), "w") as copy:
+            for path in archive.namelist():
+                copy.writestr(path, xml_by_path.get(path) or archive.read(path))
+    return cleaned.getvalue(), strays_by_sheet
+
+
 def _to_tsv(cells: Any) -> str:
     return cast(str, cells.map(_append_zero_to_float).to_csv(header=False, index=False, sep="\t"))
+
+
+def _unreadable_sheet_error(source: str, error: Exception) -> ConfigError:
+    return ConfigError(
+        f"{source} has a sheet that cannot be read: {error}",
+        why="the sheet has a stray cell far from its table, or is damaged",
+        fix="press Ctrl+End in each sheet, and delete that cell if it is stray; or save the workbook as .xlsx",
+    )
 
 
 def _password_protected_error(source: str) -> ConfigError:
@@ -86,23 +134,11 @@ def _choose_default_sheet(book: Any, names: list[str], source: str) -> tuple[str
 def _find_unevaluated_formulas(data: bytes, sheet: str) -> Iterator[tuple[int, int, str]]:
     """Yields (row, column, formula text) for each formula without a cached result. Such formulas occur in files that a
     library has written and Excel has never opened."""
-    if not data.startswith(b"PK"):
+    if (path := _find_xlsx_sheet_paths(data).get(sheet)) is None:
         return
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        if "xl/workbook.xml" not in archive.namelist():
-            return
         workbook_xml = archive.read("xl/workbook.xml")
-        sheet_ids = {
-            _get_xml_attribute(element, "name"): _get_xml_attribute(element, "id")
-            for element in _find_xml_elements(workbook_xml, "sheet")
-        }
-        links = _find_xml_elements(archive.read("xl/_rels/workbook.xml.rels"), "Relationship")
-        path = next(
-            _get_xml_attribute(element, "Target")
-            for element in links
-            if _get_xml_attribute(element, "Id") == sheet_ids[sheet]
-        )
-        text = archive.read(path.lstrip("/") if path.startswith("/") else f"xl/{path}").decode("utf-8-sig", "replace")
+        text = archive.read(path).decode("utf-8-sig", "replace")
     formula_cells = _FORMULA_CELL_PATTERN.findall(text)
     # The library XlsxWriter stores 0 as every formula's result, and flags the file for recalculation by Excel.
     needs_recalculation = b"fullCalcOnLoad" in workbook_xml and all(
@@ -111,10 +147,26 @@ def _find_unevaluated_formulas(data: bytes, sheet: str) -> Iterator[tuple[int, i
     for attributes, formula, result in formula_cells:
         cell_reference = re.search(r"\br=[\"']([A-Z]+)(\d+)", attributes)
         if cell_reference and (needs_recalculation or not (result or re.search(r"\bt=[\"']str", attributes))):
-            column = 0
-            for letter in cell_reference[1]:
-                column = 26 * column + ord(letter) - ord("A") + 1
-            yield int(cell_reference[2]) - 1, column - 1, f"={unescape(formula)}"
+            yield int(cell_reference[2]) - 1, parse_column_letters(cell_reference[1]), f"={unescape(formula)}"
+
+
+def _find_xlsx_sheet_paths(data: bytes) -> dict[str, str]:
+    """Returns each sheet's path in the archive, by the sheet's name. Returns none for formats other than .xlsx."""
+    if not data.startswith(b"PK"):
+        return {}
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        entries = archive.namelist()
+        if "xl/workbook.xml" not in entries:
+            return {}
+        sheets = _find_xml_elements(archive.read("xl/workbook.xml"), "sheet")
+        links = _find_xml_elements(archive.read("xl/_rels/workbook.xml.rels"), "Relationship")
+    targets = {_get_xml_attribute(link, "Id"): _get_xml_attribute(link, "Target") for link in links}
+    paths = {}
+    for sheet in sheets:
+        target = targets.get(_get_xml_attribute(sheet, "id"), "")
+        if (path := target.lstrip("/") if target.startswith("/") else f"xl/{target}") in entries:
+            paths[_get_xml_attribute(sheet, "name")] = path
+    return paths
 
 
 def _find_xml_elements(text: bytes, name: str) -> list[ElementTree.Element]:
