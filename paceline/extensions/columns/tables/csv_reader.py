@@ -22,6 +22,7 @@ from paceline.extensions.columns.tables.stacked_tables import (
     find_suspected_footnotes,
     find_titles,
 )
+from paceline.extensions.columns.tables.summary_rows import find_summary_rows
 from paceline.extensions.columns.tables.type_inference import differ_by_trailing_zeros
 
 _EXTRA_COLUMN_PREFIX = "\0"  # name prefix of the temporary columns that catch fields beyond the header's last column
@@ -132,6 +133,9 @@ def read_cleaned_frame(source: CsvSource, decimal: str, notices: list[str]) -> A
     headers, reordered_headers = find_repeated_headers(frame, source.column_names)
     titles = find_titles(frame, headers, source.num_rows_above_header)
     non_data_rows = titles | find_non_data_rows(frame.drop(index=[*headers, *titles]), empty, decimal)
+    summary = find_summary_rows(frame.drop(index=[*empty, *headers, *non_data_rows]), decimal)
+    if summary.is_certain:
+        non_data_rows |= summary.text_by_position
     skip_rows = sorted([*empty.tolist(), *headers, *non_data_rows])
     if skip_rows:
         # Read the file again without the non-data rows, which made pandas parse integer columns as floats or text.
@@ -164,7 +168,12 @@ def read_cleaned_frame(source: CsvSource, decimal: str, notices: list[str]) -> A
         what = "a row that is" if len(non_data_rows) == 1 else f"{len(non_data_rows)} rows that are"
         notices.append(f"{source.file_name} is read without {what} no data: {_format_examples(non_data_rows.values())}")
     notices += _header_warnings(source, headers, reordered_headers)
-    if notes := find_suspected_footnotes(frame, headers, set(empty.tolist())):
+    if summary.text_by_position and not summary.is_certain:
+        notices.append(
+            f"{source.describe_line(min(summary.text_by_position))} is read as data, but looks like a summary of the "
+            f"rows above: {_format_examples(summary.text_by_position.values())}. If it is one, delete it"
+        )
+    elif notes := find_suspected_footnotes(frame, headers, set(empty.tolist())):
         notices.append(
             f"{source.describe_line(min(notes))} is read as data, but looks like the start of notes: "
             f"{_format_examples(notes.values())}. If these are notes, delete them"

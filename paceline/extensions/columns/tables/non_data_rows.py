@@ -172,7 +172,7 @@ def _find_subtotal_rows(rows: Any, numeric_columns: set[int], decimal: str) -> d
     is_total = (is_plain & is_empty[:, ~is_empty[~is_labelled].any(axis=0)].any(axis=1))[positions]
     for decimal_mark in decimal or ".,":
         values = np.stack(
-            [_column_to_floats(rows.iloc[:, index], decimal_mark) for index in sorted(numeric_columns)], axis=1
+            [column_to_floats(rows.iloc[:, index], decimal_mark) for index in sorted(numeric_columns)], axis=1
         )
         is_total |= (
             _mask_rows_equal_to_group_sum(values, positions)
@@ -182,10 +182,10 @@ def _find_subtotal_rows(rows: Any, numeric_columns: set[int], decimal: str) -> d
     return dict(zip(totals.index, map(_first_nonempty_cell, frame_to_text_rows(totals)), strict=True))
 
 
-def _column_to_floats(column: Any, decimal_mark: str) -> NDArray[np.float64]:
+def column_to_floats(column: Any, decimal_mark: str) -> NDArray[np.float64]:
     if column.dtype.kind in "iuf":
         return np.asarray(column, np.float64)
-    return parse_floats_or_nan([" ".join(str(cell).split()) for cell in column], decimal_mark)
+    return parse_floats_or_nan([" ".join(str(cell).split()) for cell in column.astype(object).fillna("")], decimal_mark)
 
 
 def _mask_rows_equal_to_group_sum(values: NDArray[np.float64], positions: NDArray[np.intp]) -> NDArray[np.bool_]:
@@ -295,6 +295,10 @@ def _is_grand_total_row(rows: Any, end: int, decimal: str) -> bool:
     for index in np.flatnonzero(row):
         for decimal_mark in decimal or ".,":
             values = parse_floats_or_nan(frame_to_text_rows(rows.iloc[:, [index]].T)[0], decimal_mark)
-            if values[end] and np.isclose(np.nansum(values), 2 * values[end]):
+            if (
+                values[end]
+                and np.count_nonzero(np.nan_to_num(values)) > 2
+                and np.isclose(np.nansum(values), 2 * values[end])
+            ):
                 return True
     return False

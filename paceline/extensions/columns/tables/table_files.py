@@ -89,7 +89,8 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
         return Table(read_parquet(path), path.name)
     file = read_as_csv_text(path, magic_bytes, table, options.pop("encoding", ""))
     notices += file.notices
-    text = file.text
+    # With lines that end in CR alone, pandas 3.1 miscounts skipped rows that begin with an empty cell.
+    text = file.text if b"\n" in file.text else file.text.replace(b"\r", b"\n")
     sep = file.sep or options.pop("sep", "")
     is_detected = not sep
     text_sample = text[: 2**22].decode("utf-8-sig", "ignore")
