@@ -47,6 +47,13 @@ def nested_iterators(iterator: Any) -> Iterator[Any]:
             yield from nested_iterators(inner)
 
 
+def is_position_settable(iterator: Any) -> bool:
+    """``enumerate`` and ``islice`` only count, so they need a source that a restart moves by itself."""
+    if type(iterator) in (enumerate, itertools.islice):
+        return any(hasattr(type(each), "is_moved_by_restart") for each in gc.get_referents(iterator))
+    return type(iterator) in COUNTING_ITERATOR_TYPES
+
+
 def _is_suspended_in_library(generator: GeneratorType[Any, Any, Any]) -> bool:
     code = generator.gi_code
     return generator.gi_suspended and not (is_user_code(code) or is_paceline_file(code.co_filename))
@@ -80,7 +87,8 @@ def set_iterator_position(counter: Any, target: int) -> bool:
         return iterator_position(counter) == target
     if type(counter) is itertools.islice:
         if (fields := _islice_fields(counter)) is not None:
-            fields[_ISLICE_NEXT] = max(fields[_ISLICE_NEXT], target)
+            is_before_start = fields[_ISLICE_COUNT] < fields[_ISLICE_NEXT]
+            fields[_ISLICE_NEXT] = max(fields[_ISLICE_NEXT], target) if is_before_start else target
             fields[_ISLICE_COUNT] = target
         return fields is not None
     if current < target:

@@ -13,7 +13,6 @@ from contextlib import suppress
 from dis import opmap
 from enum import Enum
 from functools import partial
-from itertools import islice
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, GeneratorType, MethodDescriptorType, ModuleType
 from typing import Any
@@ -25,7 +24,11 @@ from torch import optim
 from torch.utils.data import Dataset, Sampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position
+from paceline.core.interpreter.iterator_positions import (
+    COUNTING_ITERATOR_TYPES,
+    is_position_settable,
+    iterator_position,
+)
 from paceline.core.interpreter.stack_frames import frame_locals, is_user_code, loop_iterators
 from paceline.core.process.user_traceback import cache_until_user_code_changes, defining_module_name, is_user_module
 from paceline.core.variables import value_nodes
@@ -308,7 +311,7 @@ def _describe_leaf(value: Any, make_node: partial[ValueNode]) -> ValueNode | Non
             return make_node(value_nodes.CONSTANT, details=[form], data=str(value).encode(errors="surrogatepass"))
         case _ if isinstance(value, RNG_TYPES):
             return make_node(value_nodes.RNG, data=get_rng_state(value))
-        case _ if type(value) in COUNTING_ITERATOR_TYPES and type(value) not in (enumerate, islice):
+        case _ if is_position_settable(value):
             return make_node(value_nodes.COUNTING_ITERATOR, details=[iterator_position(value)])
     return None
 

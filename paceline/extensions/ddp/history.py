@@ -46,8 +46,10 @@ class ScriptSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return b"".join(self.state) if isinstance(self.state, list) else self.state
 
     def can_skip_to(self, later: ScriptSnapshot) -> bool:
+        """This snapshot must be complete too, since a change that it cannot hold also cannot be undone."""
         pairs = zip(self.loop_counters, later.loop_counters, strict=False)
-        return later.is_complete and self.site == later.site and all(start <= end for start, end in pairs)
+        are_complete = self.is_complete and later.is_complete
+        return are_complete and self.site == later.site and all(start <= end for start, end in pairs)
 
 
 class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):

@@ -118,6 +118,8 @@ def _sampler_chain(loader: DataLoader[Any]) -> list[Any]:
 class TrackedBatches:
     """The object that ``iter(loader)`` returns: wraps torch's iterator and tracks its position."""
 
+    is_moved_by_restart = True
+
     def __init__(self, loader: DataLoader[Any], tracker: LoaderTracker) -> None:
         self.loader = loader
         self._tracker = tracker

@@ -273,3 +273,26 @@ def test_run_of_version_0_6_replays_generator_of_library(loop: str, release, run
     assert runner.start_run(script, *options, PYTHONPATH=f"{path}:{release('0.6.0')}").end().code == 0
     ended = runner.python("-m", "paceline", "resume", "--steps", "99", PYTHONPATH=f"{path}:{os.environ['PYTHONPATH']}")
     assert results(ended) == [[30.0, [*range(6)] * 5, 30]]
+
+
+LOOPS_WITH_ISLICE = {
+    "for": "for batch in itertools.islice(loader, 19):",
+    "next": "batches = itertools.islice(loader, 19)\n  while (batch := next(batches, None)) is not None:",
+    "not a loader": "batches = itertools.islice(range(20), 19)\n  while (batch := next(batches, None)) is not None:",
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS_WITH_ISLICE)
+def test_resume_at_first_batch_of_shortened_epoch_loses_no_batch(loop: str, runner: Runner) -> None:
+    script = f"""{SETUP}
+import itertools
+loader, seen = torch.utils.data.DataLoader(range(20)), []
+for epoch in range(2):
+  {LOOPS_WITH_ISLICE[loop]}
+    seen.append(int(batch))
+    train_step()
+finish(seen)
+"""
+    ended = stop_and_resume(runner, script)
+    assert results(ended) == [[38.0, [*range(19)] * 2]]
+    assert "warning:" not in ended.err

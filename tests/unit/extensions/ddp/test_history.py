@@ -61,6 +61,12 @@ def test_incomplete_snapshots_skip_nothing() -> None:
     assert step_numbers(compact(records, 20)) == [*range(1, 21)]
 
 
+def test_skip_does_not_begin_at_incomplete_snapshot() -> None:
+    """As with an iterator that cannot be set, and is back at its first position in each epoch's first step."""
+    records = record_run([snapshot_at(1, is_complete=number % 8 == 0) for number in range(11)])
+    assert step_numbers(compact(records, 11)) == [1, 9, 10, 11]
+
+
 SNAPSHOTS = st.none() | st.builds(snapshot_at, st.integers(1, 3), st.integers(0, 3), is_complete=st.booleans())
 
 
