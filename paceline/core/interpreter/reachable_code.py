@@ -15,7 +15,7 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache, partial
-from types import CodeType, FrameType, FunctionType, ModuleType, NoneType
+from types import CodeType, FrameType, FunctionType, NoneType
 from typing import Any
 
 from paceline.core.interpreter.bytecode import reachable_instructions
@@ -44,10 +44,9 @@ class _Search:
         self.offsets_by_code = defaultdict[CodeType, set[int]](set)
         self.assigned_names = set[str]()
         self._pending = list[Any]()
-        self._values_by_name = defaultdict[str, list[Any]](list)
-        for variables in list_user_globals():
-            for name, value in list(variables.items()):
-                self._values_by_name[name].append(value)
+        self._mentioned_names = set[str]()
+        self._user_globals_by_id = {id(each): each for each in list_user_globals()}
+        self._module_attributes_by_name = defaultdict[str, list[Any]](list)  # of reached modules, until mentioned
         for frame in script_frames():
             variables = frame_locals(frame)
             self._pending += variables.values()
@@ -58,9 +57,13 @@ class _Search:
         visited = {id(each): each for each in map(module_globals, list(sys.modules.values()))}
         while self._pending:
             value = self._pending.pop()
-            if id(value) in visited or not gc.is_tracked(value) or issubclass(type(value), ModuleType | FrameType):
+            if id(value) in visited or not gc.is_tracked(value) or type(value) is FrameType:
                 continue
             visited[id(value)] = value
+            if id(variables := module_globals(value)) in self._user_globals_by_id:
+                for name, attribute in list(variables.items()):
+                    is_mentioned = name in self._mentioned_names
+                    (self._pending if is_mentioned else self._module_attributes_by_name[name]).append(attribute)
             if type(value) is FunctionType:
                 visited[id(value.__globals__)] = value.__globals__
                 self._add_code(value.__code__, value.__globals__, {})
@@ -80,18 +83,23 @@ class _Search:
         for instruction in reachable_instructions(code, offset):
             if instruction.positions is None or instruction.positions.lineno not in disabled_lines:
                 self.offsets_by_code[code].add(instruction.offset)
-                self._add_names(instruction)
+                self._add_names(instruction, global_variables)
                 if isinstance(instruction.argval, CodeType):
                     self._add_code(instruction.argval, global_variables, {})
 
-    def _add_names(self, instruction: dis.Instruction) -> None:
+    def _add_names(self, instruction: dis.Instruction, global_variables: Mapping[str, Any]) -> None:
         """A string counts as a name that is both read and assigned, as by ``getattr`` and ``setattr``."""
         operands: Iterable[Any] = instruction.argval if type(instruction.argval) is tuple else [instruction.argval]
         for name in (each for each in operands if type(each) is str):
             if "STORE" in instruction.opname or instruction.opcode in dis.hasconst:
                 self.assigned_names.add(name)
             if "_FAST" not in instruction.opname:
-                self._pending += self._values_by_name.pop(name, ())
+                self._mentioned_names.add(name)
+                self._pending += [global_variables.get(name), *self._module_attributes_by_name.pop(name, ())]
+            if instruction.opname == "IMPORT_NAME":
+                self._pending.append(sys.modules.get(name))
+            if instruction.opname == "IMPORT_FROM":  # of any module, since the import may be relative
+                self._pending += [each.get(name) for each in self._user_globals_by_id.values()]
 
 
 def _find_disabled_lines(assigned_names: Collection[str], code: CodeType, variables: Mapping[str, Any]) -> set[int]:

@@ -10,7 +10,7 @@ import pytest
 from paceline.extensions.ddp.gradient_reads import find_reachable_reads
 
 SCRIPT = """
-import argparse, functools, sys, torch
+import argparse, functools, tools, torch
 args, DEBUG = argparse.Namespace(on=True, off=False), False
 
 @torch.no_grad()
@@ -21,6 +21,7 @@ class Logger:
     def on_step(self, p):
         log(p)
 
+tools.report = log
 {before}
 for step in range(1):
     reads = list(forward())
@@ -32,22 +33,24 @@ REACHABLE = {
     "later step": {"loop": "log(None)"},
     "after training": {"after": "log(None)"},
     "alias": {"before": "other = log", "loop": "other(None)"},
-    "module attribute": {"loop": "sys.modules[__name__].log(None)"},
-    "getattr": {"loop": "getattr(sys.modules[__name__], 'log')(None)"},
+    "module attribute": {"loop": "tools.report(None)"},
+    "late import": {"loop": "from tools import report; report(None)"},
+    "getattr": {"loop": "getattr(tools, 'report')(None)"},
     "callback object": {"before": "trainer = argparse.Namespace(callbacks=[Logger()])", "loop": "trainer.step()"},
     "partial": {"before": "hooks = {'a': functools.partial(log)}", "loop": "hooks['a'](None)"},
     "generator": {"before": "logs = (log(each) for each in [0])", "loop": "next(logs)"},
     "flag on": {"loop": "if args.on: log(None)"},
     "flag set later": {"loop": "if args.off: log(None)", "after": "args.off = True"},
     "else of flag": {"loop": "if DEBUG: pass\n        else: log(None)"},
-    "argument named like flag": {"before": "def report(DEBUG):\n  if DEBUG: log(None)", "loop": "report(True)"},
+    "argument named like flag": {"before": "def show(DEBUG):\n  if DEBUG: log(None)", "loop": "show(True)"},
     "function named step": {"before": "class T:\n  def step(self): log(None)", "loop": "T().step()"},
 }
 UNREACHABLE = {
     "never called": {},
+    "other function of module": {"loop": "tools.other()"},
     "only before training": {"before": "log(None)"},
     "flag off": {"loop": "if step and args.off: log(None)"},
-    "constant off": {"before": "def report():\n  if DEBUG: log(None)", "loop": "report()"},
+    "constant off": {"before": "def show():\n  if DEBUG: log(None)", "loop": "show()"},
     "optimizer": {"before": "class O(torch.optim.SGD):\n  def step(self): log(None)", "loop": "O().step()"},
     "autograd function": {
         "before": "class F(torch.autograd.Function):\n  @staticmethod\n  def backward(ctx, x): x.grad",
@@ -64,5 +67,7 @@ def test_read_counts_only_if_reachable(case, tmp_path, monkeypatch):
     main = ModuleType("__main__")
     vars(main).update(__file__=str(path), forward=find_reachable_reads)
     monkeypatch.setitem(sys.modules, "__main__", main)
+    monkeypatch.setitem(sys.modules, "tools", tools := ModuleType("tools"))
+    tools.__file__ = str(tmp_path / "tools.py")
     exec(compile(text, str(path), "exec"), vars(main))
     assert [read for read in main.reads if read.startswith("train.py")] == ["train.py:7"] * (case in REACHABLE)
