@@ -59,14 +59,6 @@ demo: $(if $(filter columns,$(ARGS)),$(READY),$(TRAINS)) ## train a real model o
 	@$(BIN)/paceline demo $(ARGS)
 
 test: $(READY) ## run the tests
-	@if ! command -v strace >/dev/null && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	  echo "installing Debian's strace: some tests of checkpoints kill at system calls with it, and skip without"; \
-	  $(APT_INSTALL) strace >/dev/null || echo "strace could not be installed"; \
-	fi
-	@if ! command -v ip >/dev/null && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	  echo "installing Debian's iproute2: some tests make two hosts of network namespaces with it, and skip without"; \
-	  $(APT_INSTALL) iproute2 >/dev/null || echo "iproute2 could not be installed"; \
-	fi
 	@echo "starting $$(($(CORES) + 2)) processes, which import PyTorch and all tests: the first results come within a minute"
 	@$(PYTEST) $(ARGS)
 

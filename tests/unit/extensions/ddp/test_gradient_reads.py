@@ -11,7 +11,7 @@ from paceline.extensions.ddp.gradient_reads import find_reachable_reads
 
 SCRIPT = """
 import argparse, functools, tools, torch
-args, DEBUG = argparse.Namespace(on=True, off=False), False
+args, LOGS_GRADIENT = argparse.Namespace(on=True, flag_off=False), False
 
 @torch.no_grad()
 def log(p):
@@ -21,7 +21,7 @@ class Logger:
     def on_step(self, p):
         log(p)
 
-tools.report = log
+tools.log_by_tool = log
 {before}
 for step in range(1):
     reads = list(forward())
@@ -33,24 +33,27 @@ REACHABLE = {
     "later step": {"loop": "log(None)"},
     "after training": {"after": "log(None)"},
     "alias": {"before": "other = log", "loop": "other(None)"},
-    "module attribute": {"loop": "tools.report(None)"},
-    "late import": {"loop": "from tools import report; report(None)"},
-    "getattr": {"loop": "getattr(tools, 'report')(None)"},
+    "module attribute": {"loop": "tools.log_by_tool(None)"},
+    "late import": {"loop": "from tools import log_by_tool; log_by_tool(None)"},
+    "getattr": {"loop": "getattr(tools, 'log_by_tool')(None)"},
     "callback object": {"before": "trainer = argparse.Namespace(callbacks=[Logger()])", "loop": "trainer.step()"},
     "partial": {"before": "hooks = {'a': functools.partial(log)}", "loop": "hooks['a'](None)"},
     "generator": {"before": "logs = (log(each) for each in [0])", "loop": "next(logs)"},
     "flag on": {"loop": "if args.on: log(None)"},
-    "flag set later": {"loop": "if args.off: log(None)", "after": "args.off = True"},
-    "else of flag": {"loop": "if DEBUG: pass\n        else: log(None)"},
-    "argument named like flag": {"before": "def show(DEBUG):\n  if DEBUG: log(None)", "loop": "show(True)"},
+    "flag set later": {"loop": "if args.flag_off: log(None)", "after": "args.flag_off = True"},
+    "else of flag": {"loop": "if LOGS_GRADIENT: pass\n        else: log(None)"},
+    "argument named like flag": {
+        "before": "def show(LOGS_GRADIENT):\n  if LOGS_GRADIENT: log(None)",
+        "loop": "show(True)",
+    },
     "function named step": {"before": "class T:\n  def step(self): log(None)", "loop": "T().step()"},
 }
 UNREACHABLE = {
     "never called": {},
     "other function of module": {"loop": "tools.other()"},
     "only before training": {"before": "log(None)"},
-    "flag off": {"loop": "if step and args.off: log(None)"},
-    "constant off": {"before": "def show():\n  if DEBUG: log(None)", "loop": "show()"},
+    "flag off": {"loop": "if step and args.flag_off: log(None)"},
+    "constant off": {"before": "def show():\n  if LOGS_GRADIENT: log(None)", "loop": "show()"},
     "optimizer": {"before": "class O(torch.optim.SGD):\n  def step(self): log(None)", "loop": "O().step()"},
     "autograd function": {
         "before": "class F(torch.autograd.Function):\n  @staticmethod\n  def backward(ctx, x): x.grad",
@@ -60,6 +63,7 @@ UNREACHABLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [*REACHABLE, *UNREACHABLE])
 def test_read_counts_only_if_reachable(case, tmp_path, monkeypatch):
     text = SCRIPT.format(**dict.fromkeys(("before", "loop", "after"), "pass") | (REACHABLE | UNREACHABLE)[case])
