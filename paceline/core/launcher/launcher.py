@@ -105,7 +105,7 @@ class Launcher:
         )
         self._checkpoint_writer.ranks_with_shards = range(job.workers if job.uses_torch_groups else 0)
         self._checkpoint_writer.before_write = reporter.write_metrics_up_to_checkpoint
-        self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
+        self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.for_storage()
         self._cross_worker_checks = CrossWorkerChecks(compares_epochs=not job.is_ddp_script)
         self._config = config
         self._input_comparison = InputComparison(platform.node(), job.workers, can_forward=job.engine != "torchrun")

@@ -26,7 +26,7 @@ from paceline.core.advice.straggler_report import straggler_advice
 from paceline.core.launcher.recorder import RunRecorder
 from paceline.core.launcher.resume_progress import last_recorded_step, missing_state_warning, restarted_epoch_warning
 from paceline.core.launcher.run_files import replace_or_overwrite
-from paceline.core.process.file_snapshot import job_fingerprint
+from paceline.core.process.file_snapshot import job_fingerprint, salt_hashes
 from paceline.core.process.process_config import ProcessConfig
 from paceline.core.restart import reduce_history
 from paceline.core.steps.metrics import MetricsMerger
@@ -60,7 +60,7 @@ class RunReporter(RunRecorder):
             steps = documents["state"]["step"]
             reduce_history.truncate_after_step(directory, steps)
         super().__init__(job, directory, records.put, argv, resume_step=steps)
-        self.run_info.fingerprint = job_fingerprint(config.file_snapshot)
+        self.run_info.fingerprint = salt_hashes(job_fingerprint(config.file_snapshot))
         self._process_config = config
         self._print_queue = records
         self._start_time_s = time.monotonic() - self.elapsed_before_resume_s

@@ -4,9 +4,10 @@ snapshots. ``snapshot_reads.py`` gives the files to workers."""
 from __future__ import annotations
 
 import hashlib
+import hmac
 import os
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -51,6 +52,12 @@ class FileSnapshot(msgspec.Struct, frozen=True):
 
     def without_contents(self) -> FileSnapshot:
         return replace(self, contents={})
+
+    def for_storage(self) -> FileSnapshot:
+        """Returns the snapshot as a checkpoint holds it: without contents, and with salted hashes."""
+        return replace(
+            self, contents={}, hashes=salt_hashes(self.hashes), data_hashes=dict.fromkeys(self.data_hashes, "")
+        )
 
     def without(self, paths: Collection[str]) -> FileSnapshot:
         return replace(
@@ -124,6 +131,20 @@ def hash_bytes(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:16]
 
 
+def salt_hashes(hashes: Mapping[str, str]) -> dict[str, str]:
+    """Returns the hashes in the form that a run stores, which no table of known hashes has."""
+    return {name: _salt_hash(digest, os.urandom(8).hex()) for name, digest in hashes.items()}
+
+
+def matches_stored_hash(digest: str, stored: str) -> bool:
+    """``stored``: a value of ``salt_hashes``, or the hash itself, as versions up to 0.6 stored it."""
+    return stored in (digest, _salt_hash(digest, stored.partition(":")[0]))
+
+
+def _salt_hash(digest: str, salt: str) -> str:
+    return f"{salt}:{hmac.digest(salt.encode(), os.fsencode(digest), 'sha256')[:8].hex()}"
+
+
 def hash_file(path: str) -> str:
     """Returns a file's hash, or "" if it cannot be read. For a large file, hashes only the size and the first
     MAX_FILE_BYTES."""
@@ -164,7 +185,7 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
         new_path = unmatched.pop(name, os.path.join(os.path.dirname(new.script), name))
         if path in old.hashes and not old.marker_path(directory, WRITTEN_MARKER, path).exists():
             new_hash = hashes.get(new_path) or hash_file(new_path)
-            if new_hash != old_hash:
+            if not matches_stored_hash(new_hash, old_hash):
                 (changes.edited if new_hash else changes.removed).append(name)
     run_end_ns = old.taken_ns
     with suppress(OSError):

@@ -65,7 +65,7 @@ class StandbyCheckpointer:
         self._script_state = script_state
         self._dist_optimizers = dist_optimizers
         self._agent_socket = agent
-        self._file_snapshot = files.without_contents()
+        self._file_snapshot = files.for_storage()
         # The position in the data after the last step applied here.
         self._last_step_metadata: mirror_messages.CheckpointMetadata | None = None
         self._next_metadata_by_optimizer = dict[int, mirror_messages.CheckpointMetadata]()  # of steps yet to arrive

@@ -14,7 +14,7 @@ import msgspec
 from paceline.config import OPTIONS, Job, config_file, option_name
 from paceline.config.forwarded_variables import assigned_variables
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.file_snapshot import FileSnapshot, job_fingerprint
+from paceline.core.process.file_snapshot import FileSnapshot, job_fingerprint, matches_stored_hash
 from paceline.errors import format_names, format_warning
 from paceline.events import RunInfo
 
@@ -35,7 +35,9 @@ class JobIdentity(msgspec.Struct, frozen=True):
             if saved.settings.get(name, value) != value
         ]
         return settings + [
-            name for name, value in self.fingerprint.items() if saved.fingerprint.get(name, value) != value
+            name
+            for name, value in self.fingerprint.items()
+            if not matches_stored_hash(value, saved.fingerprint.get(name, value))
         ]
 
 

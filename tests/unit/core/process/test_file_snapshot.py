@@ -89,7 +89,7 @@ def test_files_without_suffix_are_not_sent_to_hosts() -> None:
 
 def test_changes_are_detected_in_moved_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = {"train.py": "import model; 'a.json', 'b.json', 'c.json'", "model.py": "", "a.json": "", "b.json": ""}
-    before = snapshot(files)
+    before = snapshot(files).for_storage()
     monkeypatch.chdir(shutil.copytree(".", tmp_path / "moved"))
     assert diff_file_snapshots(before, snapshot({}), tmp_path) == FileChanges([], [], [])
     Path("b.json").unlink()

@@ -10,7 +10,7 @@ import pytest
 
 from paceline.config import Job, config_file
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.file_snapshot import job_fingerprint, take_file_snapshot
+from paceline.core.process.file_snapshot import job_fingerprint, salt_hashes, take_file_snapshot
 from paceline.events import RunInfo
 from paceline.starters.copies.job_identity import JobIdentity, identify_job, identify_saved_run
 
@@ -33,7 +33,7 @@ def save_run(**options: Any) -> JobIdentity:
     directory.mkdir()
     (directory / "config.toml").write_text(config_file.dump_config(Job("train", **options), "train.py", PROGRAM.args))
     info = RunInfo(run="run", status="running", argv=[], seed=0, pace="sync", workers=2, servers=0)
-    info.fingerprint = job_fingerprint(take_file_snapshot(PROGRAM))
+    info.fingerprint = salt_hashes(job_fingerprint(take_file_snapshot(PROGRAM)))
     (directory / "run.json").write_bytes(msgspec.json.encode(info))
     return identify_saved_run(directory)
 
