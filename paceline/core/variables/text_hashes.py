@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 
 _PREFIX = "\0hash:"
 # Truncated, so that a password cannot be recovered by brute force. A comparison misses 1 change in 65,536.
@@ -11,15 +10,19 @@ _DIGEST_BYTES = 2
 
 
 def hash_text(text: str) -> str:
-    return _hash_with_salt(text, os.urandom(8).hex())
+    return _hash_with_salt(text, "")
 
 
 def matches_stored_text(text: str, stored: str) -> bool:
-    """``stored``: a result of ``hash_text``, or the string itself, as version 0.5 stored it."""
+    """``stored``: a result of ``hash_text``, which had a salt in version 0.6, or the string itself, as in 0.5."""
     salt = stored.removeprefix(_PREFIX).partition(":")[0]
     return stored in (text, _hash_with_salt(text, salt))
 
 
+def truncated_digest(data: bytes, salt: str = "") -> str:
+    """New hashes have no salt: with each further salt, a run's files would reveal 16 more bits of the same string."""
+    return hashlib.sha256(f"{salt}:".encode(errors="surrogatepass") + data).digest()[:_DIGEST_BYTES].hex()
+
+
 def _hash_with_salt(text: str, salt: str) -> str:
-    digest = hashlib.sha256(f"{salt}:{text}".encode(errors="surrogatepass")).digest()
-    return f"{_PREFIX}{salt}:{digest[:_DIGEST_BYTES].hex()}"
+    return f"{_PREFIX}{salt}:{truncated_digest(text.encode(errors='surrogatepass'), salt)}"

@@ -26,11 +26,12 @@ def texts_with_digits(others: Mapping[str, str] = {}) -> dict[str, str]:
             members = getattr(value, "__dict__", {}) if is_settings else {}
             values |= {name: value, **{f"{name}.{key}": members[key] for key in members}}
     texts = {label: str(value) for label, value in values.items() if isinstance(value, str | PurePath)}
-    return {label: ascii(text) for label, text in texts.items() if len(text) < 500 and re.search(r"\d{4}", text)}
+    return {label: text for label, text in texts.items() if len(text) < 500 and re.search(r"\d{4}", text)}
 
 
 def find_changed_texts(texts: Mapping[str, str], log: ReplayLog, call_name: str) -> list[str]:
     """Records hashes of ``texts``. In a restarted script, returns the names of those that have changed."""
     data = log.remember(call_name, lambda: msgspec.msgpack.encode({name: hash_text(texts[name]) for name in texts}))
     first = msgspec.msgpack.decode(data, type=dict[str, str])
-    return [name for name in texts if name in first and not matches_stored_text(texts[name], first[name])]
+    changed = [name for name in texts if name in first and not matches_stored_text(texts[name], first[name])]
+    return [name for name in changed if not matches_stored_text(ascii(texts[name]), first[name])]  # up to version 0.6
