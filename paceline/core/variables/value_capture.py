@@ -33,7 +33,7 @@ from paceline.core.variables.checksums import SCALAR_TYPES, as_byte_array, is_pl
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.pandas_tables import encode_pandas, is_pandas_type, pandas_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state
-from paceline.core.variables.value_nodes import DescribedValue, ValueNode
+from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 
 _MAX_COPIED_BYTES = 1 << 13  # a summary copies tensors up to this size, which is enough for an RNG's state
 # A summary reads containers up to this length. The second limit applies to containers nested in long containers.
@@ -84,6 +84,7 @@ class ValueCapture:
         self._num_reference_paths_by_id: dict[int, int] = {}
         self._size_bytes_by_id: dict[int, int] = {}  # ``id`` of a fully described value -> its size
         self.remaining_byte_budget = 0  # bytes that ``describe_with_content`` may still add
+        self.setup_path_by_id: Mapping[int, VariablePath] = {}  # a full description only refers to these objects
 
     def describe(self, value: Any, max_len: int | None = _MAX_CONTAINER_LEN, depth: int = 0) -> DescribedValue:
         """Describes a value. Large tensors, and containers longer than ``max_len``, get only a checksum. With
@@ -91,6 +92,9 @@ class ValueCapture:
         value_type = type(value)
         if value_type in SCALAR_TYPES and _fits_msgpack(value):
             return value  # type: ignore[no-any-return]
+        if max_len is None and id(value) in self.setup_path_by_id:
+            path = self.setup_path_by_id[id(value)]
+            return ValueNode(value_nodes.REFERENCE, qualified_type_name(value_type), id(value), [*path])
         self._remaining_node_budget = self._remaining_node_budget - 1 if depth else _MAX_NODES
         cache = self._summary_node_by_id if max_len is not None else self._full_node_by_id
         identity = id(value)
@@ -123,6 +127,8 @@ class ValueCapture:
         SizeLimitError."""
         if isinstance(now, str):
             self._charge_size_budget(len(now))
+        if type(now) is ValueNode and now.object_id in self.setup_path_by_id:
+            return self.describe(self.values_by_id[now.object_id], None)
         if type(now) is not ValueNode or now.kind in (
             value_nodes.OPAQUE,
             value_nodes.IGNORED,

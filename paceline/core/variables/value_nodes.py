@@ -44,6 +44,7 @@ PANDAS_TABLE = "table"  # a DataFrame or Series of pandas
 CONSTANT = "constant"  # an immutable value that msgpack has no type for, such as a path or a numpy number
 MODEL_TENSOR = "wrapped"  # a parameter or buffer of a wrapped model, which the run itself restores
 CYCLE = "cycle"  # a back-reference inside a value that contains itself
+REFERENCE = "reference"  # an object that a restarted script makes again; ``details`` is its path
 IGNORED = "ignored"  # holds no script state, such as a function, a progress bar, or an object that the run restores
 OPAQUE = "opaque"  # a library's object or a generator: compared, but not saved
 DELETED = "deleted"
@@ -60,7 +61,7 @@ def diff_values(
             yield path, before, now
     elif before == now or (before.object_id == now.object_id and now.object_id in seen):
         return
-    elif (parts := _pair_children(before, now)) is not None:
+    elif (parts := pair_children(before, now)) is not None:
         seen.add(now.object_id)
         for key, old, new in parts:
             yield from diff_values((*path, key), old, new, seen)
@@ -68,7 +69,7 @@ def diff_values(
         yield path, before, now
 
 
-def _pair_children(before: ValueNode, now: ValueNode) -> list[tuple[Any, DescribedValue, DescribedValue]] | None:
+def pair_children(before: ValueNode, now: ValueNode) -> list[tuple[Any, DescribedValue, DescribedValue]] | None:
     """Returns (key, old part, new part) for all parts, if the script has changed the value in place."""
     is_same_type = (before.kind, before.type_name, before.checksum, now.checksum) == (
         now.kind,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import EnumMeta
 from functools import cached_property
@@ -27,6 +27,7 @@ from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.variables.object_attributes import can_create_instance, set_attribute, state_attributes
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
+from paceline.core.variables.setup_objects import iter_references
 from paceline.core.variables.value_capture import CONTAINER_TYPES, ValueCapture, qualified_type_name
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 
@@ -55,6 +56,13 @@ class ValueRestorer:
         self._current_variable_path: VariablePath = ()
         self._num_failures = 0
         self.failure_reason_by_path: dict[VariablePath, str] = {}
+
+    def resolve_references(self, values: Iterable[DescribedValue]) -> None:
+        """Finds the objects that ``values`` refer to, and keeps other values from being restored into them."""
+        for node in iter_references(values):
+            if qualified_type_name(type(found := self.value_at(tuple(node.details)))) == node.type_name:
+                self._built_values_by_id[node.object_id] = found
+                self._overwritten_ids.add(id(found))
 
     def restore_value(self, path: VariablePath, value: DescribedValue) -> None:
         self._current_variable_path = path
@@ -122,6 +130,8 @@ class ValueRestorer:
         is_same_type = qualified_type_name(type(current)) == node.type_name
         is_reusable = is_same_type and id(current) not in self._overwritten_ids
         match node.kind:
+            case value_nodes.REFERENCE:
+                return self._record_failure(NOT_CREATED_REASON, current)
             case value_nodes.CONSTANT:
                 return self._build_constant(node)
             case value_nodes.MODEL_TENSOR:
@@ -241,7 +251,11 @@ class ValueRestorer:
         module that only refers back to the model, as ``DistributedDataParallel`` does in a trainer, is not a copy."""
         wrapped = set(map(id, self._capture.model_tensors))
         is_wrapped = isinstance(current, nn.Module) and not wrapped.isdisjoint(map(id, current.parameters()))
-        return is_wrapped and _has_parameter(node) and not value_nodes.contains_kind(node, value_nodes.MODEL_TENSOR)
+        if not is_wrapped or not _has_parameter(node) or value_nodes.contains_kind(node, value_nodes.MODEL_TENSOR):
+            return False
+        referenced = (self._built_values_by_id.get(each.object_id) for each in iter_references([node]))
+        modules = (each for each in referenced if isinstance(each, nn.Module))
+        return wrapped.isdisjoint(id(parameter) for module in modules for parameter in module.parameters())
 
     def _new_instance(self, kind: type) -> Any:
         if issubclass(kind, nn.Module):  # the script has copied a module, as in ``best = copy.deepcopy(model)``

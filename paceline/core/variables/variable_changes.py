@@ -23,6 +23,8 @@ from paceline.core.variables.moved_devices import (
     find_moved_devices,
     remap_tensor_devices,
 )
+from paceline.core.variables.setup_objects import find_setup_objects
+from paceline.core.variables.setup_texts import SetupTexts
 from paceline.core.variables.temporary_paths import temporary_root
 from paceline.core.variables.text_hashes import hash_text
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
@@ -93,6 +95,9 @@ class VariableTracker:
         # "scope variable" -> checksum of the variable's tensors or temporary path, if it has either.
         self.initial_checksums: dict[str, int] = {}
         self._seen_scope_names = set[str]()
+        # Only of the first scopes: a function that is called later may begin with results of the training.
+        self._setup_values: DescribedVariables = {}
+        self._setup_texts = SetupTexts(())
         self._imported_module_scopes = dict[str, VariableScope]()
         # The tensors that ``_initial_values`` describes.
         self._initial_tensors_by_id = weakref.WeakValueDictionary[int, Any]()
@@ -105,6 +110,10 @@ class VariableTracker:
             view = self.current_view()
             described = view.describe_all(view.scopes.keys() - self._seen_scope_names)
             self._initial_values |= described
+            if not self._seen_scope_names:
+                self._setup_values = described
+                variables = (pair for scope in view.scopes.values() for pair in scope.read_variables().items())
+                self._setup_texts = SetupTexts(variables)
             checksums = {
                 " ".join(key): value_nodes.tensor_checksum(value) or zlib.crc32(os.fsencode(temporary_root(value)))
                 for key, value in described.items()
@@ -128,6 +137,8 @@ class VariableTracker:
         changes = list[VariableChange]()
         capture = view.value_capture
         capture.remaining_byte_budget = max_bytes
+        if any(type(now) is ValueNode for diffs in by_variable.values() for _, _, now in diffs):
+            capture.setup_path_by_id = find_setup_objects(self._setup_values, view.describe_live_variables())
         devices = accelerator_names(capture.model_tensors)
         for diffs in sorted(
             by_variable.values(), key=lambda diffs: sum(_estimate_size_bytes(now, capture) for _, _, now in diffs)
@@ -142,7 +153,9 @@ class VariableTracker:
                 capture.remaining_byte_budget = remaining_bytes
                 values = [(now, True) if _is_number(now) else (_drop_text_value(now), False) for _, _, now in diffs]
             for (path, before, _), (value, is_saved) in zip(diffs, values, strict=True):
-                changes.append(VariableChange(path, value, _as_stored_initial(before), is_saved, devices))
+                changes.append(
+                    VariableChange(*self._setup_texts.hide(path, value), _as_stored_initial(before), is_saved, devices)
+                )
         return _with_address_paths(changes, view)
 
     def _diff_against_initial(
@@ -189,6 +202,7 @@ class VariableTracker:
         view.describe_all(view.scopes)  # collects the classes of the objects that must be created
         restorer = ValueRestorer(view.scopes, view.value_capture)
         devices = accelerator_names(view.value_capture.model_tensors)
+        changes, text_failures = self._resolve_texts(changes)
         changes = [change.moved_to(devices) for change in self._drop_index_changes(changes, view.value_capture)]
         new_addresses = _find_new_addresses(changes, restorer)
         stale_paths = [each.path for each in changes if any(old not in new_addresses for old, _ in each.addresses)]
@@ -204,6 +218,7 @@ class VariableTracker:
             if reason == TOO_LARGE_REASON
         }
         restorer = ValueRestorer(view.scopes, view.value_capture, keeps_graphs=keeps_graphs)
+        restorer.resolve_references(change.value for change in changes)
         for change in sorted(changes, key=lambda change: bool(change.addresses)):
             if change.addresses:  # these come last, since the other changes may replace objects
                 change = _with_addresses(change, new_addresses | _find_new_addresses([change], restorer))
@@ -215,7 +230,18 @@ class VariableTracker:
                 restorer.restore_value(change.path, change.value)
             else:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
-        return failures | dict.fromkeys(stale_paths, ADDRESS_REASON) | restorer.failure_reason_by_path
+        return failures | dict.fromkeys(stale_paths, ADDRESS_REASON) | restorer.failure_reason_by_path | text_failures
+
+    def _resolve_texts(self, changes: Sequence[VariableChange]) -> tuple[list[VariableChange], dict[VariablePath, str]]:
+        resolved = list[VariableChange]()
+        failures = dict[VariablePath, str]()
+        for change in changes:
+            path, value, reason = self._setup_texts.resolve(change.path, change.value)
+            if path:
+                resolved.append(msgspec.structs.replace(change, path=path, value=value))
+            if reason:
+                failures[change.path] = reason
+        return resolved, failures
 
     def _drop_index_changes(self, changes: Sequence[VariableChange], capture: ValueCapture) -> list[VariableChange]:
         """Version 0.4 saved a parameter's new index as a change. That index may name another parameter now."""
@@ -332,6 +358,8 @@ def _estimate_size_bytes(value: DescribedValue, capture: ValueCapture) -> int:
     """Estimates the size of a value from its first description."""
     if not isinstance(value, ValueNode):
         return len(value) if isinstance(value, str) else 8
+    if value.object_id in capture.setup_path_by_id:
+        return 8
     if value.checksum is None:
         return len(value.data) + sum(_estimate_size_bytes(item, capture) for item in value.items)
     original = capture.values_by_id[value.object_id]

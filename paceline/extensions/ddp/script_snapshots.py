@@ -35,6 +35,7 @@ from paceline.core.variables.moved_devices import (
 )
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rng_states, global_rngs, set_rng_state
+from paceline.core.variables.setup_texts import MISSING_TEXT_REASON
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import MISMATCH_REASON, NOT_SAVED_REASON
@@ -282,7 +283,7 @@ class ScriptSnapshotter:
             inner_path = (*path, "") if reason == NOT_SAVED_REASON and len(path) > 2 else path
             kinds = _parent_types(path, view)[-1:] + _parent_types(inner_path, view)[-1:]
             # Libraries make their loaders and files anew. But a saved value that does not fit is lost state.
-            is_lost = reason == MISMATCH_REASON and _OLD_BUFFER_SYNC_ATTRIBUTE not in path
+            is_lost = reason in (MISMATCH_REASON, MISSING_TEXT_REASON) and _OLD_BUFFER_SYNC_ATTRIBUTE not in path
             if is_lost or not _is_library_state(path, kinds):
                 report.add_unrestored([format_variable_path(path)], reason, suggests_keep=False)
         for generator, rng_state in zip(global_rngs(), saved.rng_states, strict=False):
