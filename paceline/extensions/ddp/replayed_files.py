@@ -76,6 +76,7 @@ class NewFileHider:
             return []
         parents = set(map(os.path.dirname, omitted))
         new = made - self._first_lookups.made_directories
+        new = {path for path in new if os.path.realpath(path) not in self._run_directories}
         return sorted(path for path in new if os.path.dirname(path) in parents and os.path.isdir(path))
 
     def _hide_from_script(
@@ -151,9 +152,11 @@ class NewFileHider:
             return
         if not (isinstance(args[0], str) and _is_recorded(path := os.path.abspath(args[0]))):
             return
+        if not is_called_by_script():
+            return
         if event == "os.mkdir" and len(self.lookups.made_directories) < _MAX_PATHS:
             self.lookups.made_directories.add(os.path.relpath(path))
-        if not (event == "open" and is_called_by_script()):
+        if event != "open":
             return
         try:
             is_file = stat.S_ISREG((self._stat_and_record if args[1] == "r" else os.stat)(path).st_mode)
