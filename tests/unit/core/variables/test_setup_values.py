@@ -60,7 +60,7 @@ def test_reference_to_missing_object_is_reported():
         (None, [], [MISSING_TEXT_REASON]),
     ],
 )
-def test_text_comes_from_restarted_script(token, rows, reasons):
+def test_text_is_taken_from_restarted_script(token, rows, reasons):
     script = SimpleNamespace(token="old secret", rows=[])
     tracker = start(script)
     script.rows += [1, script.token]
