@@ -163,6 +163,8 @@ def _map_texts(value: DescribedValue, name: str | None, convert: _TextFn) -> Des
 
 
 def _map_path(path: VariablePath, convert: _TextFn) -> VariablePath:
+    if all(type(key) is not str or (key.isprintable() and len(_encode(key)) < _MIN_KEY_BYTES) for key in path[2:]):
+        return path
     keys: list[Any] = [_map_texts(key, None, convert) for key in path[2:]]
     return () if ValueNode in map(type, keys) else (*path[:2], *keys)
 
