@@ -180,6 +180,7 @@ class RunState(TrackedRunState):
     deaths_at_connection = _shared_array_field()  # ``num_deaths`` when a worker last connected to this rank's proxy
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
+    answered_snapshot_steps = _shared_array_field()  # the last ``requested_snapshot_step`` that this rank has passed
     last_chunk_rounds = _shared_array_field()  # the last round that this rank has finished (``chunked_allreduce.py``)
     stop_positions = _shared_array_field()  # 1 + the position at which the worker waits to stop (``stop_agreement.py``)
     script_signal_masks = _shared_array_field()  # bit N is set if the script has a handler for signal N
@@ -194,6 +195,7 @@ class RunState(TrackedRunState):
     is_balance_requested = _shared_array_field(1)  # 1 once ``--pace auto`` has turned ``--balance`` on
     needs_equal_batches = _shared_array_field(1)  # 1 if it must not do so
     resizable_batch_size = _shared_array_field(1)  # the training loader's; 0 unless its batches can be resized
+    requested_snapshot_step = _shared_array_field(1)  # see ``LockstepCalls.request_snapshots``
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
     released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import struct
+import time
 from functools import cached_property
 from typing import NoReturn, Protocol
 
@@ -19,10 +20,11 @@ from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.protocol.lockstep import RankGoneError, check_all_arrived
-from paceline.protocol.sync_steps import Waiting
+from paceline.protocol.sync_steps import EXITED, Waiting
 
 LOCKSTEP_TENSOR_NAME = "all_gather"  # tensor name under which the parts of an all-gather are sent between hosts
 _SIZE_STRUCT = struct.Struct("=Q")
+_SNAPSHOT_TIMEOUT_S = 120.0
 
 
 class LockstepCalls(Protocol):
@@ -31,6 +33,9 @@ class LockstepCalls(Protocol):
 
     @property
     def is_stop_requested(self) -> bool: ...
+
+    @property
+    def requested_snapshot_step(self) -> int: ...
 
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         """Returns each rank's ``data``; waits for the replacements of dead ranks. If this rank's dead predecessor had
@@ -45,6 +50,15 @@ class LockstepCalls(Protocol):
 
     def append_history(self, data: bytes) -> None:
         """Appends to the history. The data is stored before any later step or collective of this rank takes effect."""
+
+    def request_snapshots(self, step: int) -> None:
+        """Asks all ranks for a snapshot of their script at the end of a step that this rank has yet to begin."""
+
+    def answer_snapshot_request(self, step: int) -> None:
+        """Reports that this rank's history has the snapshot of this step, or will never have it."""
+
+    def wait_for_snapshot(self, rank: int, step: int) -> None:
+        """Waits for that rank's answer. Gives up if the rank has ended, the run is stopping, or after two minutes."""
 
     def count_pushed_steps(self, index: int) -> int:
         """Returns how many synchronous steps of a wrapped optimizer include this rank's gradient."""
@@ -123,6 +137,29 @@ class LockstepRuntime:
         except RankGoneError as error:
             self.stop_without_rank(error)
         return log.read(index)
+
+    @property
+    def requested_snapshot_step(self) -> int:
+        return self._run_state.requested_snapshot_step[0]
+
+    def request_snapshots(self, step: int) -> None:
+        self._run_state.requested_snapshot_step[0] = step
+
+    def answer_snapshot_request(self, step: int) -> None:
+        self._run_state.answered_snapshot_steps[self._rank] = step
+        self._run_state.notify(self._rank)
+
+    def wait_for_snapshot(self, rank: int, step: int) -> None:
+        run_state = self._run_state
+        deadline_s = time.monotonic() + _SNAPSHOT_TIMEOUT_S
+
+        def poll() -> bool | Waiting:
+            is_over = run_state.is_interrupted or time.monotonic() > deadline_s or rank >= run_state.rank_limit
+            if is_over or run_state.worker_state[rank] == EXITED or run_state.permanently_lost[rank]:
+                return False
+            return run_state.answered_snapshot_steps[rank] >= step or Waiting(rank, f"rank {rank} takes a snapshot")
+
+        run_state.wait_until(poll)
 
     def stop_without_rank(self, error: RankGoneError) -> NoReturn:
         """Raises ``error``. If the run is being stopped, saves the last step and raises KeyboardInterrupt instead."""

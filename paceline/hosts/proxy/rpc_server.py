@@ -368,6 +368,15 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def report_batches(self, samples: int, epoch: int) -> None:
         self._runtime.lockstep_calls.report_batches(samples, epoch)
 
+    def request_snapshots(self, step: int) -> None:
+        self._runtime.lockstep_calls.request_snapshots(step)
+
+    def answer_snapshot_request(self, step: int) -> None:
+        self._runtime.lockstep_calls.answer_snapshot_request(step)
+
+    def wait_for_snapshot(self, rank: int, step: int) -> None:
+        self._runtime.lockstep_calls.wait_for_snapshot(rank, step)
+
     def count_pushed_steps(self, index: int) -> int:
         return self._runtime.lockstep_calls.count_pushed_steps(self._get_optimizer(index).index)
 
@@ -615,6 +624,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             needs_script_state_restore=runtime.components.fast_forward.is_restore_pending,
             num_param_edit_discards=runtime.components.fast_forward.num_param_change_discards,
             is_checkpoint_due=runtime.components.checkpointer.is_due,
+            requested_snapshot_step=runtime.components.context.run_state.requested_snapshot_step[0],
             schedule_start=runtime.components.schedule.epoch_start,
             peer_patterns=epoch_tracker.batches.peer_patterns,
             schedule_progress_by_loader={

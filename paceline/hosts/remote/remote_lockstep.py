@@ -30,6 +30,9 @@ class RemoteLockstepCalls:
         self._client = rpc_client
         self.allreduce = RemoteChunkedAllReduce(rpc_client)
         self.share_secrets = rpc_client.proxy.share_secrets
+        self.request_snapshots = rpc_client.proxy.request_snapshots
+        self.answer_snapshot_request = rpc_client.proxy.answer_snapshot_request
+        self.wait_for_snapshot = rpc_client.proxy.wait_for_snapshot
         self.count_pushed_steps = rpc_client.proxy.count_pushed_steps
         self.join_after_replay = rpc_client.proxy.join_after_replay
         self.count_checkpoint_steps = rpc_client.proxy.count_checkpoint_steps
@@ -39,6 +42,10 @@ class RemoteLockstepCalls:
     @property
     def is_stop_requested(self) -> bool:
         return self._client.channel.is_stop_requested
+
+    @property
+    def requested_snapshot_step(self) -> int:
+        return self._client.status.requested_snapshot_step
 
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         self._client.channel.send_tensor(LOCKSTEP_TENSOR_NAME, bytes_to_tensor(data))
