@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from enum import Enum
 
 from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes
+from paceline.core.variables.clock_values import CLOCKS
 
 # Functions and methods that only compute a result from their arguments, or print or log them.
 _READING_CALLS = frozenset(
@@ -23,7 +24,7 @@ _READING_CALLS = frozenset(
 )  # fmt: skip
 # These modify only the object they are called on.
 _COLLECTING_METHODS = frozenset(("append", "extend", "update", "reset", "clear"))
-_CLOCKS = frozenset(("time", "perf_counter", "monotonic", "process_time"))
+_DATE_FORMATS = frozenset(("strftime", "ctime", "isoformat"))
 _INTROSPECTION_BUILTINS = frozenset(("locals", "globals", "eval", "exec"))
 _LITERALS = (ast.Constant, ast.List, ast.Dict, ast.Set, ast.ListComp, ast.DictComp, ast.BinOp, ast.UnaryOp)
 _EXPRESSION_PARTS = (
@@ -86,7 +87,9 @@ class VariableUses:
             match expression:
                 case ast.Name(id=name, ctx=ast.Load()):
                     self._flows[name] |= self._follow(expression)
-                case ast.Call(args=[]) if _called_name(expression) in _CLOCKS:
+                case ast.Call(args=args) if _called_name(expression) in (
+                    _DATE_FORMATS if args else CLOCKS | _DATE_FORMATS
+                ):
                     self._flows[_CLOCK] |= self._follow(expression) - {_TRAINING}
                 case ast.AugAssign(target=ast.Name(id=name) as target):
                     self._flows[name].add(self._changed_in_place(target))
@@ -161,7 +164,7 @@ class VariableUses:
             value = value.elts[position] if isinstance(value, ast.Tuple) and position < len(value.elts) else None
         # Constructors and clocks return new objects; other functions may return a part of the model.
         if isinstance(value, ast.Call):
-            return (name := _called_name(value))[:1].isupper() or name in (*_CLOCKS, "deque", "defaultdict", "zeros")
+            return (name := _called_name(value))[:1].isupper() or name in (*CLOCKS, "deque", "defaultdict", "zeros")
         return isinstance(value, _LITERALS)
 
 
