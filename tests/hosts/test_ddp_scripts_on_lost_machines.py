@@ -12,6 +12,7 @@ import pytest
 from tests.support.ddp.commands import Oracle
 from tests.support.ddp.commands import oracle as oracle
 from tests.support.ddp.gates import Gate, assert_ranks_match
+from tests.support.ddp.snippets import AVERAGES, RIGHT_MOVING_AVERAGE
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
@@ -148,3 +149,13 @@ def point(place, step):
     assert ended.code == 0, ended.out + ended.err
     assert fallback in machines.events(0), ended.out
     assert_ranks_match(machines, [0, 1, 2], oracle("ddp_loop.py", 3))
+
+
+def test_remote_ranks_give_and_take_moving_averages(machines: Machines) -> None:
+    for disk in machines.disks:
+        (disk / "averages.py").write_text(AVERAGES)
+    ended = machines.paceline(0, "run", "--hosts", "localhost,10.77.0.2", "averages.py", "1", "1:10", "0:15").end()
+    assert ended.code == 0, ended.out + ended.err
+    assert machines.events(0).count("has copied `copied`") == 2, ended.out + ended.err
+    result = json.loads((machines.disks[0] / "result-0.json").read_text())
+    assert result["copied"] == pytest.approx(RIGHT_MOVING_AVERAGE)

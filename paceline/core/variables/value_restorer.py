@@ -92,8 +92,8 @@ class ValueRestorer:
         holder is missing."""
         owner: Any = self._scopes[str(path[0])]
         for key in path[1:-1]:
-            owner = _get_children(owner)[key]
-        return owner, _get_children(owner).get(path[-1], UNSET)
+            owner = get_children(owner)[key]
+        return owner, get_children(owner).get(path[-1], UNSET)
 
     def _record_failure(self, reason: str, current: Any) -> Any:
         self.failure_reason_by_path[self._current_variable_path] = reason
@@ -236,7 +236,7 @@ class ValueRestorer:
             current = self._new_instance(kind)
         self._overwritten_ids.add(id(current))
         self._built_values_by_id[node.object_id] = current
-        before = _get_children(current)
+        before = get_children(current)
         saved = value_nodes.children_by_key(node)
         for name in before.keys() - saved.keys():
             if _is_plain_data_node(self._capture.describe(before[name])):
@@ -275,7 +275,7 @@ class ValueRestorer:
         kind: Any = type(current) if is_same_type else self._classes_by_name[node.type_name]
         if not issubclass(kind, CONTAINER_TYPES):
             raise TypeError(kind)
-        before = _get_children(current) if isinstance(current, dict | list | tuple | deque) else {}
+        before = get_children(current) if isinstance(current, dict | list | tuple | deque) else {}
         keys = (
             [self._build_value(key, UNSET) for key in node.keys]
             if node.kind == value_nodes.DICT
@@ -346,7 +346,7 @@ def _new_empty_container(kind: Any, node: ValueNode) -> Any:
     return next(base for base in kind.__mro__ if base in CONTAINER_TYPES).__new__(kind)
 
 
-def _get_children(owner: Any) -> dict[Any, Any]:
+def get_children(owner: Any) -> dict[Any, Any]:
     if isinstance(owner, VariableScope):
         return owner.read_variables()
     if isinstance(owner, dict):

@@ -23,7 +23,7 @@ from paceline.core.data.sample_count import count_samples
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.optimizers import inner_optimizers, parameter_set
 from paceline.core.restart.epoch_hashes import params_fingerprint
-from paceline.core.restart.restore_report import RestoreReport
+from paceline.core.restart.restore_report import RestoreReport, VariableName
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.saved_variables import SnapshotTimeBudget
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -40,8 +40,10 @@ from paceline.extensions.ddp.gradient_reads import BackwardAverager
 from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.metric_states import MetricStates
+from paceline.extensions.ddp.peer_copies import PeerCopier
 from paceline.extensions.ddp.plain_models import PlainModels
 from paceline.extensions.ddp.refusals import refuse, require_torch_groups
+from paceline.extensions.ddp.replay_differences import ReplayDifferences, ReplayedSteps
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replay_warnings import ReplayWarnings
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
@@ -52,6 +54,7 @@ from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 from paceline.protocol.messages import UNWRAPPED
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # size limit for recording one output tensor of a model
+_EVALUATION_LABEL = "what follows from an evaluation"
 _LOOKUPS_CALL = "the search for files"
 # Warn after this many backward passes without an optimizer; a script may compute a few gradients before it trains.
 _BACKWARD_PASSES_BEFORE_WARNING = 20
@@ -105,6 +108,7 @@ class DdpWorker(Worker):
         )
         self._snapshotter.closure_results.append(self.closure_result)
         self._snapshotter.is_trusted = not self.log.replays_all_steps
+        self._peer_copier = PeerCopier(runtime, self._snapshotter)
         self._weight_edits = WeightEditTracker(self.dist_optimizers, self.job.pace, self._report_lost_edit)
         self.extensions.append(self._weight_edits)
         self._budget = SnapshotTimeBudget()
@@ -121,6 +125,7 @@ class DdpWorker(Worker):
         self._snapshot_cost_s = 0.0
         self._last_step_s = time.monotonic()
         self._restored_step = 0
+        self._num_inexact_steps = 0  # how many steps the replay has computed after its last snapshot
         self._first_step: tuple[int, float] | None = None  # number and time of this process's first step
         # The samples of the forward passes with autograd since the last step: [in evaluation mode, in training mode].
         self._samples_by_mode = [0, 0]
@@ -363,6 +368,8 @@ class DdpWorker(Worker):
             self._invalidate_snapshot_if_on_device(index, step_kind)  # for a stop, which saves within the step
             result = super().step_optimizer(index, skip_gradient=skip_gradient)
             self._invalidate_snapshot_if_on_device(index, step_kind)
+            if self._lockstep.requested_snapshot_step == self.log.num_steps or self._snapshotter.inexact_copies:
+                self._exchange_copies(step_kind)
             if self.runtime.loop_state.is_checkpoint_due and not self.dist_optimizers[index].period.num_steps:
                 self._take_snapshot(self._lockstep.replace_history)
             if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
@@ -403,7 +410,9 @@ class DdpWorker(Worker):
             self._first_local_step_by_index[index] = number
         outputs = self.evaluations.encode_outputs()
         is_snapshot_due = self._is_snapshot_due(number)
-        self.log.record_step(index, self._registration_by_index[index], self._sync_step_by_index[index], outputs)
+        checksums = self._snapshotter.watched.compute_checksums(has_true_outputs=self._are_outputs_recorded)
+        sync_step = self._sync_step_by_index[index]
+        self.log.record_step(index, self._registration_by_index[index], sync_step, outputs, checksums)
         unsynced = (
             self._first_local_step_by_index[other]
             for other, each in enumerate(self.dist_optimizers)
@@ -493,7 +502,7 @@ class DdpWorker(Worker):
     # --- replay ---
 
     def _replay_step(self, index: int, step_kind: tuple[int, ...]) -> None:
-        self._has_replayed_evaluation |= self.evaluations.has_evaluated
+        self._has_replayed_evaluation |= self.evaluations.has_evaluated and self.evaluations.has_run_model
         steps = self.log.replay_step(index)
         for step in steps:
             self._sync_step_by_index[step.optimizer_index] = step.sync_step
@@ -506,23 +515,50 @@ class DdpWorker(Worker):
                 self._snapshotter.restore(snapshot, step_kind, self._restore_report, skips=len(steps) > 1)
             if snapshot.gradients and self._gradient_averager is not None:
                 self._gradient_averager.averages.restore_from_snapshot(snapshot)
-        if not self.log.has_steps_to_replay and (count := self.log.num_steps - self._restored_step):
-            is_exact = (
-                self.has_true_outputs and self._plain_models.are_all_observed and not self._has_replayed_evaluation
-            )
-            names = self._snapshotter.names_changed_since_restore(
-                count, self._metric_states.metrics, had_true_outputs=is_exact
-            )
-            reason = f"the last {count} steps before the interruption were computed again, with newer weights"
-            names += ["what follows from an evaluation"] * self._has_replayed_evaluation
-            names += ["its optimizer's state"] * any(each.has_state_in_snapshots for each in self.dist_optimizers)
-            self._restore_report.add_unrestored(names, reason, suggests_keep=False)
+        count = 0 if self.log.has_steps_to_replay else self.log.num_steps - self._restored_step
+        differences = self._check_replayed_steps(count, steps[-1].checksums) if count else ReplayDifferences()
         if not self.log.has_steps_to_replay:
             # Only a checkpoint at ``sync`` has edits, and only if worker 0 has saved it itself, not through a proxy.
             is_resumed = self._lockstep.count_checkpoint_steps() is not None
             is_writer_local = self.rank > 0 or isinstance(self._lockstep, LockstepRuntime)
             self._weight_edits.after_replay(index, has_earlier_edits=is_resumed and self.is_exact and is_writer_local)
         self._end_replay_if_complete(has_stepped=True)
+        self._snapshotter.inexact_copies = differences.copy_path_by_key
+        has_peers = differences.copy_path_by_key and self.is_exact and not self.log.is_resumed
+        if not (has_peers and self._peer_copier.request_copies(steps[-1], differences)):
+            self._report_replayed(self._peer_copier.pop_inexact_names())
+
+    @property
+    def _are_outputs_recorded(self) -> bool:
+        return self.has_true_outputs and self._plain_models.are_all_observed
+
+    def _check_replayed_steps(self, count: int, checksums: dict[int, int]) -> ReplayDifferences:
+        is_exact = self._are_outputs_recorded and not self._has_replayed_evaluation
+        buffer_ids = {id(buffer) for model in self.models if self.is_exact for buffer in model.buffers()}
+        steps = ReplayedSteps(count, checksums, is_exact, self._metric_states.metrics, buffer_ids)
+        differences = self._snapshotter.find_replay_differences(steps)
+        self._num_inexact_steps = count
+        names = differences.names + [_EVALUATION_LABEL] * self._has_replayed_evaluation
+        names += ["its optimizer's state"] * any(each.has_state_in_snapshots for each in self.dist_optimizers)
+        self._report_replayed(names)
+        return differences
+
+    def _report_replayed(self, names: list[str]) -> None:
+        count = self._num_inexact_steps
+        reason = f"the last {count} steps before the interruption were computed again, with newer weights"
+        self._restore_report.add_unrestored(names, reason, suggests_keep=False)
+
+    def _exchange_copies(self, step_kind: tuple[int, ...]) -> None:
+        """Answers before it waits, since two replaced ranks may have asked each other."""
+        self._take_snapshot(self._lockstep.replace_history)
+        self._lockstep.answer_snapshot_request(self.log.num_steps)
+        if self._snapshotter.inexact_copies:
+            self._peer_copier.copy_from_peers(self.log.num_steps)
+            names = self._peer_copier.pop_inexact_names()
+            self._report_replayed(names + [_EVALUATION_LABEL] * self.evaluations.has_run_model)
+            self._clean_up_after_restart()
+            self._unsaved_step_kind = step_kind
+            self._take_snapshot(self._lockstep.replace_history)
 
     def _report_lost_edit(self) -> None:
         reason = "the script edits them before another optimizer's step, and the restart may have lost one such edit"
@@ -539,12 +575,13 @@ class DdpWorker(Worker):
         if not self.log.is_replaying or self.log.has_steps_to_replay:
             return
         reason = "has another value at each start; if it names a directory, the earlier files are in the old one"
-        self._restore_report.add_unrestored(self._changed_texts, reason, suggests_keep=False)
+        self._restore_report.add_unrestored(map(VariableName, self._changed_texts), reason, suggests_keep=False)
         reason = "is a new directory; the earlier files are in that of the first start"
         self._restore_report.add_unrestored(self._file_hider.find_renamed_directories(), reason, suggests_keep=False)
         reason = "the history had no room for the results of early steps, so their replay used this rank's own values"
         self._restore_report.add_unrestored(self.log.dropped_calls, reason, suggests_keep=False)
         self.log.end_replay()
+        self._lockstep.answer_snapshot_request(self.log.num_steps)  # in case the dead process was asked
         gradients = [(parameter, parameter.grad) for each in self.dist_optimizers for parameter in each.parameters]
         self._lockstep.join_after_replay(has_stepped)
         for parameter, gradient in gradients:  # restore the gradients: another optimizer may still need them
@@ -587,6 +624,7 @@ class DdpWorker(Worker):
         """Called when the script has ended without an error. Raises ConfigError if it has skipped recorded steps."""
         if self.log.has_steps_to_replay:
             raise self.log.divergence_error("optimizer.step", "its end")
+        self._report_replayed(self._peer_copier.pop_inexact_names())
         self._clean_up_after_restart()
         self.log.flush()
         if not self.runtime.finished:  # a run that ``--steps`` has ended may be resumed

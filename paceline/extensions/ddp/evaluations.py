@@ -55,6 +55,11 @@ class EvaluationRecorder:
         patch_list.OBSERVED_EVALUATIONS.replace("train", train)
         patch_list.OBSERVED_EVALUATIONS.replace("state_dict", state_dict)
 
+    @property
+    def has_run_model(self) -> bool:
+        """True after an evaluation; False after a mere ``state_dict()``, which a moving average calls in each step."""
+        return self._has_called_eval or self._num_outputs > 0 or self._outputs is None
+
     def after_step(self) -> None:
         """Starts observing the models. Hooks into ``_compiled_call_impl``, as it is not copied or pickled."""
         self.pause()

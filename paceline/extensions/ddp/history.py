@@ -65,6 +65,7 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     snapshot: ScriptSnapshot | None = None
     # The models' outputs in evaluations since the previous step; None if they were not kept.
     evaluation_outputs: list[bytes] | None = []
+    checksums: dict[int, int] = {}  # see ``watched_values.py``; emptied once a later step has a snapshot
 
 
 HistoryRecord: TypeAlias = CallRecord | StepRecord
@@ -128,7 +129,7 @@ def compact(
             is_dropped = is_limited and result_bytes > max_optional_bytes
             kept.append(replace(record, result=None) if is_dropped else record)
         elif not start < record.number < latest:
-            step = record
+            step = replace(record, checksums={}) if record.checksums and record.number < latest else record
             if step.number != previous + 1:  # a replay skips the code before this step
                 step = replace(step, tensors=[], evaluation_outputs=[])
             elif 1 < step.number < latest:

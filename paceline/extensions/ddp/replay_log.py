@@ -289,7 +289,7 @@ class ReplayLog:
     # --- steps ---
 
     def record_step(
-        self, index: int, registration: int, sync_step: int, evaluation_outputs: list[bytes] | None
+        self, index: int, registration: int, sync_step: int, outputs: list[bytes] | None, checksums: dict[int, int]
     ) -> None:
         tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors]
         self._step_tensors = []
@@ -298,7 +298,7 @@ class ReplayLog:
         self.has_new_barrier = False
         self.num_steps += 1
         self._append(
-            StepRecord(self.num_steps, index, registration, sync_step, time.time(), tensors, None, evaluation_outputs)
+            StepRecord(self.num_steps, index, registration, sync_step, time.time(), tensors, None, outputs, checksums)
         )
 
     def add_snapshot(self, snapshot: ScriptSnapshot, num_counted_steps: int) -> list[StepRecord]:

@@ -8,22 +8,18 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import weakref
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import GeneratorType, SimpleNamespace
 from typing import Any, Protocol
 
 import msgspec
-import torch
 from torch import nn
 
 from paceline.core.checkpoint.schedulers import HasOptimizer, find_schedulers
-from paceline.core.interpreter.bytecode import analyze_liveness, innermost_loop_head
 from paceline.core.interpreter.loop_positions import LoopPositions, loop_positions, restore_loop_positions
 from paceline.core.interpreter.stack_frames import VariableScope, is_user_code
-from paceline.core.process.user_traceback import defining_module_name
-from paceline.core.restart.restore_report import RestoreReport, format_variable_path
+from paceline.core.restart.restore_report import ALL_VARIABLES_LABEL, RestoreReport, format_variable_path
 from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables import value_nodes
@@ -33,32 +29,33 @@ from paceline.core.variables.moved_devices import (
     find_moved_devices,
     restore_moved_cuda_rngs,
 )
-from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rng_states, global_rngs, set_rng_state
 from paceline.core.variables.setup_texts import MISSING_TEXT_REASON
 from paceline.core.variables.value_capture import ValueCapture
-from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
+from paceline.core.variables.value_nodes import ValueNode, VariablePath
 from paceline.core.variables.value_restorer import MISMATCH_REASON, NOT_SAVED_REASON
 from paceline.core.variables.variable_changes import (
-    DescribedVariables,
     VariableChange,
     VariablesView,
     VariableTracker,
-    diff_variables,
 )
 from paceline.errors import ConfigError
 from paceline.extensions.ddp.data_parallel import BufferBroadcaster
 from paceline.extensions.ddp.history import ScriptSnapshot, split_state
 from paceline.extensions.ddp.libraries import is_library_machinery
 from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
-from paceline.extensions.ddp.metric_states import is_small_tensor
+from paceline.extensions.ddp.replay_differences import ReplayDifferences, ReplayedSteps, RestoredValues
 from paceline.extensions.ddp.script_position import ScriptPosition, find_script_position, is_suspended_in_script
+from paceline.extensions.ddp.variable_owners import (
+    OLD_BUFFER_SYNC_ATTRIBUTE,
+    is_library_state,
+    parent_objects,
+    parent_types,
+)
+from paceline.extensions.ddp.watched_values import WatchedValues
 
 # A pseudo-scope for the objects that training changes, even if no variable of the script refers to them.
 _TRAINING_SCOPE = "(training)"
-# Up to version 0.5, this attribute of DistributedDataParallel held the counters of its ``BufferBroadcaster``.
-_OLD_BUFFER_SYNC_ATTRIBUTE = "_buffer_sync_state"
-_WEIGHT_INDEPENDENT_KINDS = (value_nodes.IGNORED, value_nodes.RNG, value_nodes.COUNTING_ITERATOR)
 
 
 class _SavedScript(msgspec.Struct, frozen=True):
@@ -68,6 +65,8 @@ class _SavedScript(msgspec.Struct, frozen=True):
     epoch: int
     rng_states: list[bytes]
     model_devices: tuple[str, ...] = ()  # the model's accelerators
+    copy_id_by_key: dict[int, int] = {}  # the ``object_id`` of each watched copy that another rank may take
+    inexact_names: list[str] = []  # the variables that were still waiting for another rank's values
 
 
 class SavedOptimizer(HasOptimizer, Protocol):
@@ -102,10 +101,9 @@ class ScriptSnapshotter:
         self._variables = VariableTracker(self._new_capture, self._scopes)
         self.is_trusted = True  # False once a skip has failed: snapshots then lack something
         self.unsaved_names: list[str] = []  # names of the values that the latest snapshot could not save
-        self._values_after_restore: DescribedVariables | None = None
-        # ``id`` -> tensor. A later tensor, such as a batch, may reuse a freed tensor's ``id``; weak references drop the
-        # stale entry.
-        self._tensors_after_restore = weakref.WeakValueDictionary[int, Any]()
+        self.watched = WatchedValues(models)
+        self.inexact_copies = dict[int, VariablePath]()  # the watched copies that await another rank's values
+        self._restored_values: RestoredValues | None = None
 
     def _new_capture(self) -> ValueCapture:
         trained = [parameter for each in self._dist_optimizers for parameter in each.parameters]
@@ -171,6 +169,8 @@ class ScriptSnapshotter:
             *self._find_hidden_state(view),
             *["what made an earlier replay fail"] * (not self.is_trusted),
         ]
+        self._select_watched_values(view)
+        copies = self.watched.read(self.watched.copy_path_by_key)
         saved = _SavedScript(
             changes,
             loop_positions(position.scopes),
@@ -178,6 +178,8 @@ class ScriptSnapshotter:
             self._loaders.epoch,
             global_rng_states(),
             accelerator_names(view.value_capture.model_tensors),
+            {key: id(tensor) for key, tensor in copies.items() if key not in self.inexact_copies},
+            sorted({str(format_variable_path(path)) for path in self.inexact_copies.values()}),
         )
         return ScriptSnapshot(
             self._site(step_kind),
@@ -186,6 +188,9 @@ class ScriptSnapshotter:
             num_calls,
             split_state(msgspec.msgpack.encode(saved)),
         )
+
+    def _select_watched_values(self, view: VariablesView) -> None:
+        self.watched.select(view, self._variables.initial_value)
 
     def _site(self, step_kind: tuple[int, ...]) -> int:
         modes = [[module.training for module in model.modules()] for model in self._models]
@@ -216,10 +221,7 @@ class ScriptSnapshotter:
     ) -> None:
         """Restores the script's variables and loops. ``skips``: True if the script jumps ahead to the snapshot's
         step, False if it has reached that step by itself. Raises ConfigError."""
-        try:
-            saved = msgspec.msgpack.decode(snapshot.joined_state, type=_SavedScript)
-        except (msgspec.DecodeError, RecursionError) as error:
-            raise ConfigError(f"the stored snapshot of the script is damaged: {error}") from None
+        saved = _decode_state(snapshot)
 
         def restore() -> None:
             saved.changes[:] = map(self._migrate_buffer_counters, saved.changes)
@@ -239,9 +241,9 @@ class ScriptSnapshotter:
         self._at_current_position(restore)
 
     def _migrate_buffer_counters(self, change: VariableChange) -> VariableChange:
-        if _OLD_BUFFER_SYNC_ATTRIBUTE in change.path:
-            start = change.path.index(_OLD_BUFFER_SYNC_ATTRIBUTE) + 1
-            owners = _parent_objects(change.path[:start], self._variables.current_view())
+        if OLD_BUFFER_SYNC_ATTRIBUTE in change.path:
+            start = change.path.index(OLD_BUFFER_SYNC_ATTRIBUTE) + 1
+            owners = parent_objects(change.path[:start], self._variables.current_view())
             for index, broadcaster in enumerate(self._buffer_broadcaster_by_model.values()):
                 if owners and getattr(owners[-1], "_buffer_broadcaster", None) is broadcaster:
                     path = (_TRAINING_SCOPE, f"buffer_sync_{index}", *change.path[start:])
@@ -281,57 +283,44 @@ class ScriptSnapshotter:
         for path, reason in failures.items():
             # The path may lead, through a closure or an attribute, to a library object that was saved only in part.
             inner_path = (*path, "") if reason == NOT_SAVED_REASON and len(path) > 2 else path
-            kinds = _parent_types(path, view)[-1:] + _parent_types(inner_path, view)[-1:]
+            kinds = parent_types(path, view)[-1:] + parent_types(inner_path, view)[-1:]
             # Libraries make their loaders and files anew. But a saved value that does not fit is lost state.
-            is_lost = reason in (MISMATCH_REASON, MISSING_TEXT_REASON) and _OLD_BUFFER_SYNC_ATTRIBUTE not in path
-            if is_lost or not _is_library_state(path, kinds):
+            is_lost = reason in (MISMATCH_REASON, MISSING_TEXT_REASON) and OLD_BUFFER_SYNC_ATTRIBUTE not in path
+            if is_lost or not is_library_state(path, kinds):
                 report.add_unrestored([format_variable_path(path)], reason, suggests_keep=False)
         for generator, rng_state in zip(global_rngs(), saved.rng_states, strict=False):
             set_rng_state(generator, rng_state)
         moved = find_moved_devices(saved.model_devices, accelerator_names(view.value_capture.model_tensors))
         restore_moved_cuda_rngs(saved.rng_states[NUM_CPU_RNGS:], moved)
         self._loaders.epoch = saved.epoch
-        self._values_after_restore = view.describe_live_variables()
-        self._tensors_after_restore = weakref.WeakValueDictionary(
-            {key: value for key, value in view.value_capture.values_by_id.items() if isinstance(value, torch.Tensor)}
+        report.add_unrestored(saved.inexact_names, "an earlier replay has used newer weights", suggests_keep=False)
+        self._select_watched_values(view)
+        self._restored_values = RestoredValues(view, self.watched)
+
+    def find_replay_differences(self, steps: ReplayedSteps) -> ReplayDifferences:
+        """Returns the values that ``steps``, which were replayed since the last restore, may have got wrong."""
+        restored, self._restored_values = self._restored_values, None
+        if restored is None:
+            return ReplayDifferences([ALL_VARIABLES_LABEL])
+        found: ReplayDifferences = self._at_current_position(
+            lambda: restored.find_differences(self._variables.current_view(), steps)
         )
+        return found
 
-    def names_changed_since_restore(
-        self, num_steps: int, metrics: Sequence[nn.Module], *, had_true_outputs: bool
-    ) -> list[str]:
-        """Returns the variables that may be wrong because the last ``num_steps`` steps were replayed with newer
-        weights. If the replay used the recorded model outputs, only tensors shaped like a parameter can be wrong.
-        The numbers and small tensors of ``metrics`` were recorded."""
-        before = self._values_after_restore or {}
-        self._values_after_restore = None
-        shapes = [list(parameter.shape) for each in self._dist_optimizers for parameter in each.parameters]
 
-        def may_be_wrong(path: VariablePath, old: DescribedValue, new: DescribedValue) -> bool:
-            if not isinstance(new, ValueNode):
-                is_counter = type(old) is int and type(new) is int and (new - old) % num_steps == 0
-                return not (had_true_outputs or is_counter or isinstance(new, bool))
-            is_tensor = new.kind == value_nodes.TENSOR
-            shape = new.details[3:]
-            if had_true_outputs:
-                is_same = isinstance(old, ValueNode) and old.object_id == new.object_id
-                is_kept = len(path) > 2 or (is_same and new.object_id in self._tensors_after_restore)
-                return is_tensor and is_kept and shape in shapes and path[-1] not in ("running_mean", "running_var")
-            is_token_batch = is_tensor and len(shape) > 1 and "int" in str(new.details[0])
-            return not is_token_batch and new.kind not in _WEIGHT_INDEPENDENT_KINDS
+def read_watched_copies(snapshot: ScriptSnapshot) -> dict[int, ValueNode]:
+    """Returns the exact copies of weights that a snapshot holds, by their keys. Raises ConfigError."""
+    saved = _decode_state(snapshot)
+    nodes = (node for change in saved.changes for node in value_nodes.tensor_nodes(change.value))
+    node_by_id = {node.object_id: node for node in nodes if node.checksum is None}
+    return {key: node_by_id[object_id] for key, object_id in saved.copy_id_by_key.items() if object_id in node_by_id}
 
-        def find() -> list[str]:
-            view = self._variables.current_view()
-            return [
-                format_variable_path(path)
-                for path, old, new in diff_variables(before, view.describe_live_variables())
-                if may_be_wrong(path, old, new)
-                and not _is_library_state(path, (base for kind in _parent_types(path, view) for base in kind.__mro__))
-                and _accumulates(path, view)
-                and not _is_recorded_by_metric(path, view, metrics)
-            ]
 
-        names: list[str] = self._at_current_position(find)
-        return names
+def _decode_state(snapshot: ScriptSnapshot) -> _SavedScript:
+    try:
+        return msgspec.msgpack.decode(snapshot.joined_state, type=_SavedScript)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ConfigError(f"the stored snapshot of the script is damaged: {error}") from None
 
 
 def _other_position_error() -> ConfigError:
@@ -357,47 +346,3 @@ def _is_saved(change: VariableChange) -> bool:
 
 def _is_machinery(change: VariableChange) -> bool:
     return isinstance(change.value, ValueNode) and is_library_machinery(change.value)
-
-
-def _parent_objects(path: VariablePath, view: VariablesView) -> list[Any]:
-    """For the path of ``trainer.state.step``, returns ``trainer`` and ``trainer.state``. Leaves out containers."""
-    children: Any = view.scopes[str(path[0])].read_variables() if path[0] in view.scopes else {}
-    owners = list[Any]()
-    for key in path[1:-1]:
-        try:
-            owner = children[key]
-        except (LookupError, TypeError):
-            break
-        children = owner if isinstance(owner, dict | list | tuple) else state_attributes(owner) or {}
-        owners += [owner] * (children is not owner)
-    return owners
-
-
-def _parent_types(path: VariablePath, view: VariablesView) -> list[type]:
-    return [*map(type, _parent_objects(path, view))]
-
-
-def _is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
-    modules = [defining_module_name(kind) for kind in kinds]
-    # ``evaluate.load`` copies a metric's code to a cache directory, where it would be mistaken for user code.
-    is_in_library_object = any(is_captured_library(name) or name.startswith("evaluate_modules.") for name in modules)
-    is_own = _OLD_BUFFER_SYNC_ATTRIBUTE in path or str(path[1]).startswith(
-        ("param_group_", "buffer_sync_", "closure_result_")
-    )
-    return is_own or is_in_library_object or is_captured_library(str(path[0]))
-
-
-def _is_recorded_by_metric(path: VariablePath, view: VariablesView, metrics: Sequence[nn.Module]) -> bool:
-    owner = next(reversed(_parent_objects(path, view)), None)
-    value = vars(owner).get(str(path[-1]), ()) if any(owner is metric for metric in metrics) else ()
-    return value is None or type(value) is int or is_small_tensor(value)
-
-
-def _accumulates(path: VariablePath, view: VariablesView) -> bool:
-    """False for a variable that is overwritten in every step, such as the batch or the loss."""
-    scope = view.scopes[str(path[0])]
-    if scope.frame is None:
-        return True
-    if (head := innermost_loop_head(scope.frame.f_code, scope.frame.f_lasti)) is None:
-        return scope.module_globals is not None or len(path) > 2
-    return path[1] not in analyze_liveness(scope.frame.f_code, head).dead_in_loop_body

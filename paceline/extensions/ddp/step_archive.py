@@ -53,7 +53,7 @@ class StepArchive(msgspec.Struct, array_like=True):
         for record in records:
             archived = merged.get(_key(record))
             if isinstance(record, StepRecord) and isinstance(archived, StepRecord) and not record.tensors:
-                record = replace(archived, snapshot=record.snapshot)
+                record = replace(archived, snapshot=record.snapshot, checksums=record.checksums)
             if isinstance(record, StepRecord) and record.snapshot is not None:
                 record = replace(record, snapshot=replace(record.snapshot, is_complete=False))
             merged[_key(record)] = record
@@ -79,5 +79,6 @@ def _without_large_values(record: HistoryRecord) -> HistoryRecord:
         record,
         tensors=[tensor if len(tensor) <= _MAX_TENSOR_BYTES else b"" for tensor in record.tensors],
         snapshot=None,
+        checksums={},
         evaluation_outputs=outputs if sum(map(len, outputs or ())) <= _MAX_EVALUATION_BYTES else None,
     )

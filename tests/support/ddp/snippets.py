@@ -145,3 +145,54 @@ for step in range(20):
 finish(average.item())
 """
 RIGHT_MOVING_AVERAGE = sum(0.1 * step * 0.9 ** (20 - step) for step in range(1, 21))
+# Takes the rows of a batch, and kills as RANK:FINISHED_STEPS. Each step adds 1 to the bias.
+AVERAGES = """
+import copy, json, os, signal, sys, time, types
+import torch
+
+budget = sys.modules["paceline.core.variables.saved_variables"].SnapshotTimeBudget
+budget.may_be_due = budget.has_budget_left = False  # so that a replay has many steps on any machine
+torch.distributed.init_process_group("gloo")
+rank = torch.distributed.get_rank()
+module = torch.nn.Linear(1, 1)
+torch.nn.init.zeros_(module.bias)
+model = torch.nn.parallel.DistributedDataParallel(module)
+optimizer = torch.optim.SGD(module.parameters(), lr=1.0)
+copied = copy.deepcopy(module).requires_grad_(False)
+swa = torch.optim.swa_utils.AveragedModel(module)
+shadow = {index: torch.zeros(1) for index in range(600)}
+replaced, flat, late, own = [0, 0], torch.zeros(2), torch.zeros(1), torch.zeros(1)
+timer = types.SimpleNamespace(start=time.perf_counter(), total=0.0, window=0, saves=0)
+started = f"{time.strftime('%Y')} {time.time()}"
+print(started)
+
+
+def kill_if_due(step):
+    if f"{rank}:{step}" in sys.argv and not os.access(f"killed-{rank}-{step}", os.F_OK):
+        os.symlink(".", f"killed-{rank}-{step}")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+for step in range(20):
+    optimizer.zero_grad()
+    (-model(torch.full((int(sys.argv[1]), 1), 1.0 + rank)).mean()).backward()
+    kill_if_due(step)
+    optimizer.step()
+    for slow, fast in zip(copied.parameters(), module.parameters()):
+        slow.data.lerp_(fast.data, 0.1)
+    swa.update_parameters(module)
+    shadow[599] = shadow[599].lerp(module.bias.data, 0.1)
+    replaced = [0.9 * old + 0.1 * new.data for old, new in zip(replaced, module.parameters())]
+    flat = flat.lerp(torch.nn.utils.parameters_to_vector(module.parameters()).data, 0.1)
+    if step > 5:
+        late.lerp_(module.bias.data, 0.1)
+    own += module.bias.data * (1 - 2 * rank * (step > 5))  # the same on all ranks at the last snapshot
+    timer.total += time.perf_counter() - timer.start
+    timer.start = time.perf_counter()
+    timer.window = (timer.window + 1) % 7
+    timer.saves += step % 5 == 4
+kill_if_due(20)
+results = dict(copied=copied.bias, swa=swa.module.bias, shadow=shadow[599], replaced=replaced[1], flat=flat[1])
+with open(f"result-{rank}.json", "w") as file:
+    json.dump({name: value.item() for name, value in dict(results, late=late, own=own).items()}, file)
+"""

@@ -76,6 +76,9 @@ class AgreedSnapshotter(ScriptSnapshotter):
         saved_apart = {id(value) for each in optimizers for value in (each.state, each.param_groups)}
         return ShardedValueCapture(trained, ignored_ids | saved_apart)
 
+    def _select_watched_values(self, view: VariablesView) -> None:
+        """Watches nothing: all ranks restart together, from a step that has a snapshot."""
+
     def _scopes(self) -> dict[str, VariableScope]:
         return super()._scopes() | {"(optimizers)": VariableScope(dict(self._attributes_by_name))}
 
