@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import EnumMeta
 from functools import cached_property
@@ -27,6 +27,7 @@ from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.variables.object_attributes import can_create_instance, set_attribute, state_attributes
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
+from paceline.core.variables.setup_objects import iter_references
 from paceline.core.variables.value_capture import CONTAINER_TYPES, ValueCapture, qualified_type_name
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 
@@ -56,6 +57,13 @@ class ValueRestorer:
         self._num_failures = 0
         self.failure_reason_by_path: dict[VariablePath, str] = {}
 
+    def resolve_references(self, values: Iterable[DescribedValue]) -> None:
+        """Finds the objects that ``values`` refer to, and keeps other values from being restored into them."""
+        for node in iter_references(values):
+            if qualified_type_name(type(found := self.value_at(tuple(node.details)))) == node.type_name:
+                self._built_values_by_id[node.object_id] = found
+                self._overwritten_ids.add(id(found))
+
     def restore_value(self, path: VariablePath, value: DescribedValue) -> None:
         self._current_variable_path = path
         try:
@@ -84,8 +92,8 @@ class ValueRestorer:
         holder is missing."""
         owner: Any = self._scopes[str(path[0])]
         for key in path[1:-1]:
-            owner = _get_children(owner)[key]
-        return owner, _get_children(owner).get(path[-1], UNSET)
+            owner = get_children(owner)[key]
+        return owner, get_children(owner).get(path[-1], UNSET)
 
     def _record_failure(self, reason: str, current: Any) -> Any:
         self.failure_reason_by_path[self._current_variable_path] = reason
@@ -122,6 +130,8 @@ class ValueRestorer:
         is_same_type = qualified_type_name(type(current)) == node.type_name
         is_reusable = is_same_type and id(current) not in self._overwritten_ids
         match node.kind:
+            case value_nodes.REFERENCE:
+                return self._record_failure(NOT_CREATED_REASON, current)
             case value_nodes.CONSTANT:
                 return self._build_constant(node)
             case value_nodes.MODEL_TENSOR:
@@ -226,7 +236,7 @@ class ValueRestorer:
             current = self._new_instance(kind)
         self._overwritten_ids.add(id(current))
         self._built_values_by_id[node.object_id] = current
-        before = _get_children(current)
+        before = get_children(current)
         saved = value_nodes.children_by_key(node)
         for name in before.keys() - saved.keys():
             if _is_plain_data_node(self._capture.describe(before[name])):
@@ -241,7 +251,11 @@ class ValueRestorer:
         module that only refers back to the model, as ``DistributedDataParallel`` does in a trainer, is not a copy."""
         wrapped = set(map(id, self._capture.model_tensors))
         is_wrapped = isinstance(current, nn.Module) and not wrapped.isdisjoint(map(id, current.parameters()))
-        return is_wrapped and _has_parameter(node) and not value_nodes.contains_kind(node, value_nodes.MODEL_TENSOR)
+        if not is_wrapped or not _has_parameter(node) or value_nodes.contains_kind(node, value_nodes.MODEL_TENSOR):
+            return False
+        referenced = (self._built_values_by_id.get(each.object_id) for each in iter_references([node]))
+        modules = (each for each in referenced if isinstance(each, nn.Module))
+        return wrapped.isdisjoint(id(parameter) for module in modules for parameter in module.parameters())
 
     def _new_instance(self, kind: type) -> Any:
         if issubclass(kind, nn.Module):  # the script has copied a module, as in ``best = copy.deepcopy(model)``
@@ -261,7 +275,7 @@ class ValueRestorer:
         kind: Any = type(current) if is_same_type else self._classes_by_name[node.type_name]
         if not issubclass(kind, CONTAINER_TYPES):
             raise TypeError(kind)
-        before = _get_children(current) if isinstance(current, dict | list | tuple | deque) else {}
+        before = get_children(current) if isinstance(current, dict | list | tuple | deque) else {}
         keys = (
             [self._build_value(key, UNSET) for key in node.keys]
             if node.kind == value_nodes.DICT
@@ -332,7 +346,7 @@ def _new_empty_container(kind: Any, node: ValueNode) -> Any:
     return next(base for base in kind.__mro__ if base in CONTAINER_TYPES).__new__(kind)
 
 
-def _get_children(owner: Any) -> dict[Any, Any]:
+def get_children(owner: Any) -> dict[Any, Any]:
     if isinstance(owner, VariableScope):
         return owner.read_variables()
     if isinstance(owner, dict):
