@@ -58,9 +58,10 @@ setup: $(TRAINS) ## make .venv (once; again when pyproject.toml or constraints.t
 demo: $(if $(filter columns,$(ARGS)),$(READY),$(TRAINS)) ## train a real model on this machine's cores
 	@$(BIN)/paceline demo $(ARGS)
 
+# One process a core: these tests rarely wait, and each process has to import all of them.
 test: $(READY) ## run the tests
-	@echo "starting $$(($(CORES) + 2)) processes, which import PyTorch and all tests: the first results come within a minute"
-	@$(PYTEST) $(ARGS)
+	@echo "starting $(CORES) processes, which import PyTorch and all tests: the first results come within a minute"
+	@$(PYTEST) --numprocesses $(CORES) $(ARGS)
 
 HOST_TESTS := tests/hosts tests/starters tests/combinations
 

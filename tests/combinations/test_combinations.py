@@ -73,6 +73,7 @@ def make_cases() -> Iterator[Any]:
         yield pytest.param(row, id=format_id(row), marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 def test_every_pair_occurs_or_is_refused_or_meaningless() -> None:
     assert len(VALUES) == sum(map(len, DIMENSIONS.values())), "two dimensions have a value of the same name"
     rows = choose_rows(str(SEED))

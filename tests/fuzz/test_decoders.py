@@ -16,6 +16,7 @@ CONVERSATIONS = {"reducers": 800, "reducers of all": 800, "reducers coded": 600,
 CONVERSATIONS |= {"row requests": 100, "row answers": 1_000, "run copy": 300, "stored run": 300, "schedule": 600}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(decoders.targets()))
 def test_damaged_bytes_do_no_harm(name: str) -> None:
     found = decoders.run(name, decoders.targets()[name], CONVERSATIONS.get(name, 4_000))

@@ -178,6 +178,7 @@ def test_invalid_client_is_rejected_and_reported_once(stranger: Callable[[int], 
         assert pair.num_unread_refusals == 0
 
 
+@pytest.mark.slow
 def test_slow_connections_do_not_block_valid_clients() -> None:
     with LinkPair() as pair:
         pair.join()

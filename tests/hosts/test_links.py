@@ -88,6 +88,7 @@ def test_tls_key_is_replaced_at_record_limit(monkeypatch: pytest.MonkeyPatch) ->
         pair.client.wait_for_event(Disconnected)
 
 
+@pytest.mark.slow
 @SECURE
 def test_messages_and_payloads_arrive_in_order_both_ways(secure: bool) -> None:
     with LinkPair(secure=secure) as pair:
@@ -103,6 +104,7 @@ def test_messages_and_payloads_arrive_in_order_both_ways(secure: bool) -> None:
         far.flush(WAIT_S)
 
 
+@pytest.mark.slow
 @SECURE
 def test_concurrent_senders_keep_per_thread_order(secure: bool) -> None:
     """Whoever writes it: the thread that sends, or the link's."""
@@ -115,6 +117,7 @@ def test_concurrent_senders_keep_per_thread_order(secure: bool) -> None:
         assert [[push for push in come if push.number // 1000 == seed] for seed in range(6)] == lists
 
 
+@pytest.mark.slow
 @SECURE
 def test_interrupted_write_loses_and_repeats_nothing(secure: bool) -> None:
     """Ctrl-C comes to the main thread wherever it is: at each line of writing, one after the other."""
@@ -133,6 +136,7 @@ def test_interrupted_write_loses_and_repeats_nothing(secure: bool) -> None:
         assert {type(event) for event in pair.client.other} <= {Disconnected, Reconnected}
 
 
+@pytest.mark.slow
 @SECURE
 def test_small_sends_do_not_block_on_idle_reader(secure: bool) -> None:
     release = threading.Event()
@@ -152,6 +156,7 @@ def test_small_sends_do_not_block_on_idle_reader(secure: bool) -> None:
         assert pair.server.take(2000) == little
 
 
+@pytest.mark.slow
 @SECURE
 def test_stuck_link_does_not_block_other_links(secure: bool) -> None:
     release = threading.Event()
@@ -204,6 +209,7 @@ def test_close_is_reported_to_both_sides_after_pending_messages(secure: bool) ->
                 link.send(Word("too late"))
 
 
+@pytest.mark.slow
 @SECURE
 def test_cut_connection_reconnects_without_loss_or_duplicates(secure: bool) -> None:
     with LinkPair(secure=secure) as pair, FaultyProxy(("127.0.0.1", pair.listener.port)) as proxy:

@@ -200,6 +200,8 @@ def test_shared_batch_is_weighted_by_both_optimizers() -> None:
     assert_close(run_job(body), train_single_process(rounds))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [2, 3])
 def test_steps_may_be_counted_by_loader_length_across_epochs(workers: int) -> None:
     """With 2 workers one has 5 batches an epoch and the other 4."""
@@ -255,6 +257,7 @@ def test_leftover_gradients_count_in_next_step() -> None:
     assert run_job(body, elsewhere=False) == [[8.0, 6.0, 8.0, 6.0], [8.0, 12.0]]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("ahead", [0, 1])
 @pytest.mark.parametrize("pace", ["sync", "bounded:2", "async"])

@@ -146,6 +146,7 @@ def replay_log(
     return versions[-1], [taken[worker] for worker in range(workers)]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", [Async(), Bounded(2)], ids=str)
 @pytest.mark.parametrize(("name", "servers"), CASES)

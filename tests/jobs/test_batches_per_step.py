@@ -300,6 +300,7 @@ def test_workers_without_batch_do_not_change_result(script: type[Script]) -> Non
     reproducible_result(script, (2, BATCHES_PER_STEP + 1))
 
 
+@pytest.mark.slow
 def test_loop_without_steps_gets_each_batch_once() -> None:
     assert reproducible_result(ReadsStatistics, (1, 3, BATCHES_PER_STEP)) == rounded(
         ReadsStatistics().train_reference()
@@ -322,6 +323,8 @@ def test_shuffled_epochs_match_v_workers_without_option() -> None:
     assert reproducible_result(Shuffles) == rounded(train_on_workers(Shuffles, BATCHES_PER_STEP, batches_per_step=None))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("script", [Adam, SparseEmbedding, ClipsBranches, Schedule])
 def test_servers_do_not_change_result(script: type[Script]) -> None:
     assert train_on_workers(script, 3, servers=2) == train_on_workers(script, 1)
@@ -341,10 +344,12 @@ def test_remote_hosts_do_not_change_result(script: type[Script], hosts: tuple[st
     )
 
 
+@pytest.mark.slow
 def test_sparse_rows_of_local_and_remote_workers_add_up() -> None:
     assert train_on_workers(SparseEmbedding, 2, elsewhere=True, hosts=("", "b")) == train_on_workers(SparseEmbedding, 1)
 
 
+@pytest.mark.slow
 def test_overlapping_worker_stores_whole_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
     class BeginsWithOneBatch(Script):
         """Worker 1 stores its first gradient in step 2."""
@@ -390,6 +395,8 @@ def test_mirror_does_not_change_result(script: type[Script], hosts: tuple[str, s
     assert bool(mirrored_steps) == (script is not SparseEmbedding)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", [("", "b"), ("b", "")], ids="+".join)
 def test_mirror_applies_every_step_of_two_batches_or_one(hosts: tuple[str, str], mirrored_steps: list[int]) -> None:
     class OddBatches(ClipsBranches, Adam):
@@ -400,6 +407,7 @@ def test_mirror_applies_every_step_of_two_batches_or_one(hosts: tuple[str, str],
     assert mirrored_steps == list(range(1, 9))
 
 
+@pytest.mark.slow
 def test_mirror_gets_parameters_after_script_has_changed_them(mirrored_steps: list[int]) -> None:
     class Clamps(Adam):
         def after_step(self) -> None:
@@ -417,6 +425,7 @@ def test_audited_host_has_no_mirror(mirrored_steps: list[int]) -> None:
     assert not mirrored_steps
 
 
+@pytest.mark.slow
 def test_clip_option_clips_averaged_gradient() -> None:
     assert reproducible_result(Script, clip=0.5) == rounded(Clips().train_reference())
 

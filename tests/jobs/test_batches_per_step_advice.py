@@ -236,6 +236,7 @@ def test_buffers_diverging_outside_steps_warn(is_own_batch: bool) -> None:
     assert (determinism_errors.buffers_differ_warning(1) in warnings) == is_own_batch
 
 
+@pytest.mark.slow
 def test_host_with_different_rounding_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_runtime, "arithmetic_fingerprint", lambda: "an abacus")
     with capture_notices() as warnings:
@@ -291,6 +292,8 @@ def test_flipped_bit_changes_result_without_audit() -> None:
     assert train_on_workers(make_bit_flip_script(range(1, 2), times=1), 2) != train_on_workers(RIGHT, 2)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [2, 3])
 def test_audit_of_healthy_workers_finds_and_changes_nothing(workers: int) -> None:
     with capture_notices() as warnings:
@@ -309,6 +312,7 @@ def test_audit_names_faulty_worker_and_corrects_result(workers: int) -> None:
     assert mismatches(warnings) == [determinism_errors.faulty_worker_warning(wrong, wrong, 1, is_last=False)]
 
 
+@pytest.mark.slow
 def test_audit_excludes_worker_after_two_mismatches() -> None:
     class AlwaysWrong(Script):
         epochs = 4

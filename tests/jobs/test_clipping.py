@@ -71,6 +71,7 @@ def make_optimizers(nets: list[nn.Module]) -> list[Any]:
     return [optim.SGD(nets[0].parameters(), lr=0.1, momentum=0.9), optim.Adam(nets[1].parameters(), lr=0.01)]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @places
 def test_norm_covers_both_optimizers_if_worker_lacks_gradient(how: dict[str, Any]) -> None:

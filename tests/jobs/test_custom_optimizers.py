@@ -57,6 +57,7 @@ def on_workers(make: Make, workers: int = 2, dtype: torch.dtype = torch.float64,
 # --- made for GPUs ---
 
 
+@pytest.mark.slow
 @pytest.mark.shared_memory
 def test_fused_optimizer_updates_16_bit_parameters() -> None:
     """torch's fused SGD leaves them as they are on the CPU, where the shared parameters are stepped."""
@@ -65,6 +66,7 @@ def test_fused_optimizer_updates_16_bit_parameters() -> None:
     assert fused != train(make_model(torch.bfloat16), None, [])
 
 
+@pytest.mark.slow
 @pytest.mark.shared_memory
 def test_capturable_optimizer_follows_rate_changes() -> None:
     """torch refuses ``capturable`` for parameters on the CPU."""
@@ -81,6 +83,8 @@ def test_capturable_optimizer_follows_rate_changes() -> None:
     assert on_workers(scheduled(capturable=True)) == on_workers(scheduled())
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["cleared", "replaced"])
 @pytest.mark.parametrize("options", [{}, {"servers": 1}, {"elsewhere": True, "hosts": ("", "b")}], ids=str)
 def test_momentum_can_be_reset_between_epochs(how: str, options: dict[str, Any]) -> None:
@@ -250,6 +254,8 @@ class ScheduleFree(optim.Optimizer):
                 state["mean"].lerp_(p, 1 / group["steps"])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 def test_schedule_free_optimizer_has_state_in_train_and_eval(servers: int) -> None:
     def steps(model: nn.Module, optimizer: Any, loader: Any) -> list[float]:
@@ -301,6 +307,8 @@ def test_flags_and_none_in_optimizer_match_single_process(options: dict[str, Any
     assert on_workers(LazySetup, **options) == pytest.approx(alone, rel=1e-10, abs=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.local_workers
 @pytest.mark.parametrize("when", ["before_wrap", "after_wrap"])
 def test_flags_and_group_tensor_are_saved_and_loaded(when: str) -> None:

@@ -53,6 +53,8 @@ def test_early_length_finds_last_batch_and_schedule_ends_with_training(options):
     assert train(accumulate, 32 if "balance" in options else 35, **options) == ([0, 0], set())
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.replicas_may_differ
 @pytest.mark.parametrize(
     ("script", "assign"),

@@ -32,6 +32,7 @@ def assert_matches_cpu(devices: tuple[str, ...], **options: Any) -> None:
         assert all(torch.equal(a, b) for a, b in zip(there, here, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize(("pace", "workers"), PACES, ids=str)
@@ -39,6 +40,8 @@ def test_device_matches_cpu_bitwise(pace: Pace, workers: int, servers: int) -> N
     assert_matches_cpu((DEVICE,), workers=workers, servers=servers, pace=pace)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", [Sync(), Local(4), Overlap(5), Local(3, outer_momentum=0.5)], ids=str)
 def test_cpu_and_device_train_together(pace: Pace) -> None:
     assert_matches_cpu(MIXED, pace=pace)

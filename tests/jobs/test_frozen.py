@@ -82,6 +82,8 @@ def clip_in_two_calls(model: Any) -> None:
     nn.utils.clip_grads_with_norm_(model.parameters(), 0.5, norm)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("clip", [clip_all, clip_body, clip_in_two_calls])
 @pytest.mark.parametrize(
     ("make", "workers", "options"),
@@ -101,6 +103,8 @@ def test_clipping_of_parameters_unfrozen_after_last_step_changes_nothing() -> No
         assert found == pytest.approx(expected, abs=1e-10)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", [all_given, head_given])
 def test_unfrozen_parameters_train_across_hosts(make: Callable[[Any], optim.Optimizer]) -> None:
     expected = train(None, make)

@@ -52,6 +52,8 @@ def train(clip: float | None, every: int) -> Any:
     return body
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(("clip", "every"), [(None, 1), (0.5, 1), (None, 2)])
 @pytest.mark.parametrize("workers", [2, 3])
 def test_groups_match_shared_memory(
@@ -122,6 +124,7 @@ def test_cpu_worker_among_gpu_workers_is_named() -> None:
         check_spec_matches(on_gpu, msgspec.msgpack.encode(on_cpu), rank=1)
 
 
+@pytest.mark.slow
 def test_groups_survive_epochs_with_uneven_last_batch() -> None:
     """22 samples in batches of 4: one worker has no part of the last step of an epoch."""
 

@@ -96,6 +96,8 @@ def assert_each_step_has_two_batches(histories: list[History]) -> None:
     assert steps == pytest.approx([index // 2 for index in range(2 * TOTAL)], abs=1)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize("pace", [Async(), Async(every=2), Bounded(8), Quorum(1), Local(every=32)], ids=str)
 def test_schedule_ends_with_run_on_fast_and_slow_worker(pace: Pace, is_remote: bool) -> None:
@@ -109,6 +111,8 @@ def test_schedule_ends_with_run_on_fast_and_slow_worker(pace: Pace, is_remote: b
         assert_each_step_has_two_batches([fast, slow])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("schedule", [linear_decay, one_cycle, warm_up_and_cosine])
 def test_rates_are_those_of_single_process(schedule: Callable[[optim.Optimizer], lr_scheduler.LRScheduler]) -> None:
     histories, expected = train(Async(), schedule=schedule), single_process_rates(schedule)
@@ -117,6 +121,8 @@ def test_rates_are_those_of_single_process(schedule: Callable[[optim.Optimizer],
         assert history.rates == [expected[step] for step in history.steps]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", [Sync(), Bounded(0), Local(every=4)], ids=str)
 def test_workers_that_wait_for_each_other_take_one_step_per_batch(pace: Pace) -> None:
     for history in train(pace):
@@ -128,6 +134,7 @@ class Stream:
         return iter(torch.ones(2 * LENGTH, 1, 1))
 
 
+@pytest.mark.slow
 def test_schedule_follows_stream_without_length() -> None:
     histories = train(Async(), data=Stream())
     assert_each_step_has_two_batches(histories)
@@ -140,6 +147,8 @@ def test_epochs_cut_by_break_count_only_their_batches() -> None:
         assert history.steps_after_epochs[-1] <= 4 * EPOCHS
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "should_step",
     [
@@ -181,6 +190,8 @@ def rates_at_end(schedule, should_step, *, interval=1, is_remote=False):
     return run_job(body, pace=Async(), assign="lease", elsewhere=is_remote)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.replicas_may_differ
 @pytest.mark.parametrize("interval", [1, 2])
 @pytest.mark.parametrize(
@@ -195,6 +206,8 @@ def test_warm_up_that_script_ends_reaches_peak_on_fast_and_slow_worker(should_st
     assert rates_at_end(warm_up, should_step, interval=interval) == pytest.approx([0.01, 0.01])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_remote", [False, True])
 def test_schedule_with_accumulation_ends_with_run_on_fast_and_slow_worker(is_remote):
     def decay(optimizer, total):

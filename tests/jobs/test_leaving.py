@@ -74,6 +74,8 @@ def count_samples(results: list[Result]) -> Counter[int]:
     return Counter(sample for result in results for sample in result.samples)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", [(), ("", "b", "c")], ids=["local", "remote"])
 @pytest.mark.parametrize(
     ("pace", "assign"),
@@ -97,6 +99,8 @@ def test_leaving_worker_loses_and_repeats_no_sample(pace: str, assign: str, host
     assert first.share_of_schedule == last.share_of_schedule == 1.0
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["none", "int8"])
 @pytest.mark.parametrize("pace", ["sync", "local:4", "overlap:4"])
 def test_other_hosts_allreduce_in_first_step_after_worker_leaves(pace: str, codec: str) -> None:
@@ -119,12 +123,15 @@ def test_other_hosts_allreduce_in_first_step_after_worker_leaves(pace: str, code
     assert first[: num_steps + 8] == last[: num_steps + 8] == [3] * num_steps + [2] * 8
 
 
+@pytest.mark.slow
 def test_leaving_worker_loses_no_sample_of_stream() -> None:
     results = run_job(partial(train, make_loader=lambda: DataLoader(Stream(), batch_size=BATCH_SIZE)), workers=3)
     assert len(results[LEAVING_RANK].samples) == (ASKED_AT_BATCH + 1) * BATCH_SIZE
     assert count_samples(results) == dict.fromkeys(range(SAMPLES), EPOCHS)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", [(), ("", "b", "c")], ids=["local", "remote"])
 def test_leaving_worker_finishes_shard_if_script_reads_ahead(hosts: tuple[str, ...]) -> None:
     """Workers that have read ahead do not wait for more batches at the end of their shards."""

@@ -88,6 +88,8 @@ SEQUELS: dict[str, Callable[[Training], object]] = {
 PLACES = {"default": {}, "servers": {"servers": 1}, "hosts": {"elsewhere": True, "hosts": ["", "b", "c"]}}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("sequel", "place"), [*((name, "default") for name in SEQUELS), ("sum", "servers"), ("sum", "hosts")]
 )
@@ -105,6 +107,8 @@ def test_leftover_step_reaches_all_workers_at_once(pace: str, sequel: str, place
     assert_weights(run_workers(body, pace, **PLACES[place]), pace)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", PACES)
 def test_unconditional_leftover_step_is_taken_once(pace: str) -> None:
     def body(run: Any) -> list[list[float]]:
@@ -118,6 +122,8 @@ def test_unconditional_leftover_step_is_taken_once(pace: str) -> None:
     assert_weights(run_workers(body, pace), pace)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("before", ["sum", "evaluation", "break"])
 @pytest.mark.parametrize("pace", PACES)
 def test_late_leftover_step_reaches_all_workers_before_evaluation(pace: str, before: str) -> None:
@@ -200,6 +206,8 @@ def test_quorum_applies_late_leftover_step() -> None:
     assert run_workers(body, "quorum:2") == [[True] * 9] * 3
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("calls_after_loop", [True, False])
 @pytest.mark.parametrize("pace", ["sync", "local:2", "async"])
 def test_worker_that_misses_step_follows_scheduler_of_others(pace: str, calls_after_loop: bool) -> None:

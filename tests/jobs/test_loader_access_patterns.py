@@ -148,6 +148,7 @@ def test_kept_iterator_does_not_count_as_epoch() -> None:
     assert sorted(itertools.chain(*(seen for _, seen in results))) == sorted([*range(12)] * 2)
 
 
+@pytest.mark.slow
 def test_worker_0_can_peek_at_other_loader_while_training() -> None:
     """It does so more often than the loader has batches, between drawing a batch and its step, in training mode."""
 
@@ -294,6 +295,7 @@ def paired_batches(how: str, short: Any, long: Any, epochs: int) -> Iterator[lis
             yield list(pair)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @every_pace
 @pytest.mark.parametrize("how", ["again and again", "cycle", "begun anew when it ends"])
@@ -333,6 +335,7 @@ def test_zip_of_two_loaders_ends_with_shorter(sizes: tuple[int, int], workers: i
     assert len({value for _, value in results}) == 1
 
 
+@pytest.mark.slow
 def test_zipped_loader_can_later_be_trained_alone() -> None:
     """The workers have read their parts of it unequally often. From then on all have one order again."""
 
@@ -353,6 +356,8 @@ def test_zipped_loader_can_later_be_trained_alone() -> None:
         assert sorted(itertools.chain(*epoch)) == list(range(9))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["single batches", "side by side"])
 def test_training_loader_is_not_classified_as_evaluation(how: str) -> None:
     """Else a note at the end would say that nobody has added up the evaluation's results."""

@@ -191,6 +191,8 @@ def test_peek_on_worker_0_does_not_exclude_worker() -> None:
     assert run_job(body) == [(12, -3 * sum(range(8)) / 2)] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("when", ["in the pass", "after it"])
 def test_evaluation_does_not_change_weight_of_next_step(when: str) -> None:
     """Batches of 3 and 1 samples are weighted 3 to 1, also when an uneven evaluation came between draw and step."""
@@ -273,6 +275,8 @@ def test_workers_without_data_wait_and_stay_equal(count: int, servers: int) -> N
     )
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("assign", ["round_robin", "hash", "random", "block"])
 @pytest.mark.parametrize("servers", [0, 1])
 def test_every_assignment_trains_all_samples_in_lockstep(assign: str, servers: int) -> None:
@@ -362,6 +366,8 @@ def test_other_sources_train_in_lockstep(name: str, servers: int) -> None:
     assert results[0][1] == results[1][1]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 2])
 def test_workers_can_break_at_different_batches(servers: int) -> None:
     """Each worker breaks where it likes, another not at all."""

@@ -96,6 +96,7 @@ def train_reference(
     return shared
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("servers", [0, 2])
@@ -121,6 +122,7 @@ def test_average_is_weighted_by_samples(name: str, servers: int, every: int) -> 
         assert_same_bits(result, results[0])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("workers", [3, 4])
 @pytest.mark.parametrize("servers", [0, 1, 3])

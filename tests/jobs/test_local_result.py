@@ -116,6 +116,8 @@ def test_restored_weights_train_as_at_first_or_warn(is_loaded: bool, elsewhere: 
     assert sum("load_state_dict" in text for text in notices) == (not is_loaded)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", [("", "a"), (), ("", "a", "b")], ids=str)
 @pytest.mark.parametrize("pace", ["local:4", "local:6", "sync"])
 def test_step_limit_reaches_both_optimizers(pace: str, hosts: tuple[str, ...]) -> None:

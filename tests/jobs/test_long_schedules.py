@@ -73,6 +73,8 @@ CORRECT = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("by_scheduler", [False, True])
 @pytest.mark.parametrize("schedule", TOO_LONG)
 def test_too_long_schedule_warns(schedule: str, by_scheduler: bool) -> None:
@@ -82,11 +84,15 @@ def test_too_long_schedule_warns(schedule: str, by_scheduler: bool) -> None:
     assert "--split-batches" in text
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("schedule", CORRECT)
 def test_correct_schedule_does_not_warn(schedule: str) -> None:
     assert not collect_warnings(CORRECT[schedule])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{"split_batches": True}, {"workers": 1}, {"steps": 12}])
 def test_no_warning_if_step_count_is_kept_or_chosen(options: dict[str, Any]) -> None:
     assert not collect_warnings(lambda now: 1 - now.step / STEPS, **options)

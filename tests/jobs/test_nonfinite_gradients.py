@@ -53,6 +53,8 @@ def test_run_ends_if_over_half_of_recent_gradients_are_nonfinite() -> None:
         run_job(body(lambda rank, step: rank == 1 and step % 5 in (0, 2, 4)))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_run_continues_if_every_second_gradient_is_nonfinite(pace: str) -> None:
     for values in run_job(body(lambda rank, step: rank == 1 and step % 2 == 0), pace=parse_pace(pace)):

@@ -44,6 +44,8 @@ def body(is_bad: Callable[[int], bool], *, first: bool = False) -> Callable[[Run
     return train
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(("pace", "first"), [("sync", False), ("sync", True), ("async", False), ("local:2", True)])
 def test_run_ends_after_epoch_without_finite_loss(pace: str, first: bool) -> None:
     options = {"assign": "round_robin"} if pace == "async" else {}
@@ -54,5 +56,6 @@ def test_run_ends_after_epoch_without_finite_loss(pace: str, first: bool) -> Non
         assert "at step 8:" in caught.value.what
 
 
+@pytest.mark.slow
 def test_nan_running_mean_does_not_end_run() -> None:
     assert run_job(body(lambda step: step % STEPS > 2)) == [4 * STEPS] * 2

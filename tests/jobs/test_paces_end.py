@@ -179,6 +179,7 @@ def test_epoch_limit_applies_to_all_workers(samples: int, servers: int, pace: Pa
         final_weight(results)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @every_pace
 @servers_or_none
@@ -203,6 +204,7 @@ def test_patience_stops_all_workers_after_same_epoch(servers: int, pace: Pace) -
     final_weight(results)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", [p for p in PACES if p not in (Async(3), Local(3), Local(4, 0.7, 0.9))], ids=str)
 def test_mid_epoch_loss_check_stops_all_workers(pace: Pace) -> None:
@@ -361,6 +363,7 @@ def test_parameters_are_identical_at_end(name: str, servers: int, pace: Pace) ->
         assert_same_bits(result, results[0])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", [Quorum(2), Bounded(1), Async(), Async(3), Local(3), Local(2, 0.7, 0.9)], ids=str)
 @servers_or_none

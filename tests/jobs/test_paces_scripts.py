@@ -84,6 +84,7 @@ def edge_case_script(run: Any, kind: type[optim.Optimizer], common: EdgeCaseMode
     return parameters(model)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @stepping_pace
 @servers_or_none
@@ -159,6 +160,7 @@ def test_user_optimizer_exposes_state(servers: int, pace: Pace) -> None:
             torch.testing.assert_close(state["state"][number][key].to(value.dtype), value, rtol=1e-11, atol=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", [pace for pace in PACES if pace != Quorum(1)], ids=str)
 @servers_or_none
@@ -213,6 +215,8 @@ def test_several_optimizers_sync_independently(servers: int, pace: Pace) -> None
         assert results[0] == (-6.0, -30.0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @every_pace
 @servers_or_none
 def test_evaluations_do_not_block_other_workers(servers: int, pace: Pace) -> None:

@@ -220,6 +220,7 @@ def find_learning_rate(run: Any, workers: int = 1) -> list[float]:
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("workers", "job_options"),

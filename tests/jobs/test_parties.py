@@ -162,6 +162,8 @@ def check(found, wanted):
         torch.testing.assert_close(state[name], value, rtol=1e-10, atol=1e-10, msg=name)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("names", [["weather"], ["weather", "airport"]])
 def test_parties_match_single_process_with_all_columns(tmp_path: Path, workers, names):
@@ -202,6 +204,7 @@ def test_columns_built_in_every_process_are_rejected():
         Run(None).columns("weather", build("weather")())
 
 
+@pytest.mark.slow
 def test_clip_option_clips_party_gradients(tmp_path: Path):
     parties = {"weather": party(tmp_path)[0]}
     results = run_job(lambda run: train(run, ["weather"], clips=False), workers=2, parties=parties, clip=0.5)

@@ -64,6 +64,8 @@ def train(model: Any, optimizer: Any, scheduler: Any, batches: Any) -> list[floa
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "duplicate", "options"),
     [

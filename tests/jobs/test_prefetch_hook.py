@@ -131,6 +131,8 @@ OPTIONS: list[dict[str, Any]] = [{"assign": name} for name in ("round_robin", "h
 OPTIONS += [{"split_batches": True}, {"balance": True}, {"elsewhere": True}]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 def test_prefetch_hook_keeps_results_and_lengths_at_sync(options: dict[str, Any]) -> None:
     first = make_model()
@@ -204,6 +206,7 @@ def test_lease_starts_when_script_gets_batch(loader: str, elsewhere: bool) -> No
     assert run_job(body, workers=1, pace=Async(), assign="lease", elsewhere=elsewhere) == [[1, 2, 3, 4]]
 
 
+@pytest.mark.slow
 @pytest.mark.local_workers  # the length is only a guess on other machines
 def test_length_with_leases_is_exact_at_last_batch() -> None:
     def body(run: Any) -> list[bool]:

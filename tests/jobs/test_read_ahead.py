@@ -60,6 +60,8 @@ def test_prefetched_batch_counts_when_trained(
         assert result == pytest.approx(alone, abs=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("adds_up", ["in the loop", "behind the loop"])
 def test_prefetching_workers_match_single_process(adds_up: str) -> None:
     """Worker 0 has a batch more than worker 1."""
@@ -77,6 +79,7 @@ def test_repeated_steps_on_batch_each_weigh_samples(workers: int, elsewhere: boo
         assert result == pytest.approx(alone, abs=1e-12)
 
 
+@pytest.mark.slow
 def test_skipped_batch_is_not_counted_as_prefetched() -> None:
     """Both workers skip their first batch, so one process skips the first of the larger ones."""
     alone = train(None, skip_first_batch, 39, 2 * BATCH)

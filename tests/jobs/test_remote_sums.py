@@ -35,6 +35,8 @@ def train(run: Any) -> Any:
     return seen
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", [Sync(), Async()], ids=str)
 @pytest.mark.parametrize("hosts", [(), ("", "b"), ("b", "c", "c")], ids=str)
 def test_remote_and_local_workers_decide_identically(hosts: tuple[str, ...], pace: Pace) -> None:

@@ -74,6 +74,7 @@ def test_changed_frozen_parameter_is_named(options: dict[str, Any]) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_parameter_among_many_is_named_by_group() -> None:
     (text,) = train(after_epoch=on_worker_1(2, change_teacher), num_frozen=130)
     assert "teacher.128 or one of the next 1;" in text
@@ -89,6 +90,7 @@ def test_edit_after_last_step_of_epoch_is_found(options: dict[str, Any]) -> None
     ]
 
 
+@pytest.mark.slow
 def test_difference_in_many_short_epochs_is_found() -> None:
     epoch = NUM_EARLY_REPORTS + 1
     (text,) = train(after_epoch=on_worker_1(epoch, change_teacher), num_epochs=STEP_INTERVAL // 4)
@@ -103,6 +105,8 @@ def test_lost_batch_is_found(pace: str, monkeypatch: pytest.MonkeyPatch) -> None
     assert text.startswith("12 samples are counted after epoch 1 (worker 0: 6, worker 1: 6), and 14 were planned")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options", [{}, REMOTE, {"pace": "local:2"}, {"pace": "async", "assign": "round_robin"}], ids=str
 )
@@ -125,6 +129,8 @@ def test_scheduler_that_one_worker_steps_is_named() -> None:
     ]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{}, REMOTE, {"pace": "local:2"}, {"pace": "async"}], ids=str)
 def test_rate_from_run_step_may_be_older_on_worker_without_last_batch(options: dict[str, Any]) -> None:
     assert not train(before_step=lambda now: now.group.update(lr=0.1 / (1 + now.run.step)), **options)

@@ -71,6 +71,8 @@ OWN_COUNTS = [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize("script", OWN_COUNTS)
 def test_own_count_with_unequal_shards_warns(script, is_remote):
@@ -78,12 +80,16 @@ def test_own_count_with_unequal_shards_warns(script, is_remote):
     assert "too early or too late" in warning
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("assign", ["round_robin", "lease"])
 @pytest.mark.parametrize("script", OWN_COUNTS)
 def test_own_count_with_one_batch_less_does_not_warn(script, assign):
     assert not collect_warnings(script, assign, 34)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "script",
     [
@@ -115,6 +121,8 @@ def train_for_counted_steps(t):
                 return
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize("script", [decay_for_counted_steps, train_for_counted_steps])
 def test_falling_schedule_ended_by_own_count_warns_if_shards_are_unequal(script, is_remote):
@@ -131,10 +139,12 @@ def decay_for_two_epochs(t):
                 scheduler.step()
 
 
+@pytest.mark.slow
 def test_falling_schedule_ended_by_epoch_does_not_warn():
     assert not collect_warnings(decay_for_two_epochs, "round_robin", 26)
 
 
+@pytest.mark.slow
 def test_training_at_rate_zero_warns():
     (warning,) = collect_warnings(lambda t: t.train_with(t.decay(20)), "round_robin")
     assert "has reached 0" in warning

@@ -66,6 +66,7 @@ def test_float_buffers_are_averaged_and_counters_take_max(pace: Pace) -> None:
     assert run_job(body, pace=pace, assign="round_robin") == [(14.0, 4 + 4, 14.0)] * 2
 
 
+@pytest.mark.slow
 def test_batch_norm_is_equal_on_workers_and_near_single_process() -> None:
     common = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 1))
 
@@ -135,6 +136,8 @@ def test_skipped_step_at_sync_uses_mean_of_other_workers() -> None:
 # --- checkpoints loaded after wrap ---
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @every_pace
 @servers_or_none
 def test_state_loaded_after_wrap_reaches_all_workers(pace: Pace, servers: int) -> None:
@@ -159,6 +162,8 @@ def test_state_loaded_after_wrap_reaches_all_workers(pace: Pace, servers: int) -
         assert forgotten == 0
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @every_pace
 def test_model_copies_are_independent_of_run(pace: Pace) -> None:
     """Such as a moving average, or the best model so far. In memory and in a file, the copy has nothing of the run in
@@ -192,6 +197,8 @@ def test_model_copies_are_independent_of_run(pace: Pace) -> None:
         assert b"paceline" not in file
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @servers_or_none
 def test_training_continues_with_optimizer_state_loaded_after_wrap(servers: int) -> None:
     """The oracle is a plain loop that stops after one epoch, saves, and continues in another process."""

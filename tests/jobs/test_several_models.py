@@ -151,6 +151,8 @@ def test_models_are_identical_on_all_workers(script: Callable[[Wrap, int], Tenso
         assert all(torch.equal(a, b) for a, b in zip(first, other, strict=True))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("pace", [parse_pace(pace) for pace in ("quorum:1", "bounded:1", "async", "async:3")], ids=str)
 def test_each_sample_counts_once_per_epoch_and_model(pace: Pace, servers: int) -> None:
@@ -188,6 +190,8 @@ def test_full_quorum_averages_all_workers_for_both_optimizers(servers: int) -> N
         torch.testing.assert_close(torch.stack(counts), torch.ones(2, 30))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("quorum", [1, 2])
 def test_quorum_gives_each_sample_to_both_optimizers(quorum: int) -> None:
     def body(run: Any) -> Tensors:

@@ -28,6 +28,8 @@ def shared_inode(tensor: torch.Tensor) -> int | None:
     return mapped_inode(tensor.data_ptr(), "paceline-frozen")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @places
 def test_frozen_base_is_shared_and_writes_stay_private(options: dict[str, Any]) -> None:
     def body(run: Any) -> int | None:
@@ -43,6 +45,8 @@ def test_frozen_base_is_shared_and_writes_stay_private(options: dict[str, Any]) 
     assert first == second is not None
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("make_view", [torch.Tensor.detach, torch.Tensor.numpy])
 def test_view_of_frozen_base_stays_attached(make_view: Any) -> None:
     def body(run: Any) -> float:
@@ -55,6 +59,7 @@ def test_view_of_frozen_base_stays_attached(make_view: Any) -> None:
     assert run_job(body) == [7.0, 7.0]
 
 
+@pytest.mark.slow
 def test_worker_keeps_own_base_without_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     def body(run: Any) -> tuple[int | None, bool]:
         model = run.wrap(build_model())

@@ -305,6 +305,8 @@ def test_densely_used_table_matches_single_process(servers: int) -> None:
         assert_same_bits([values[0][9:]], [alone[0][9:]])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 2])
 def test_global_norm_clipping_includes_rows(servers: int) -> None:
     """torch has no norm of sparse gradients, so the oracle's tables are dense; SGD steps both alike."""

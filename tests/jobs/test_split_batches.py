@@ -43,6 +43,8 @@ def train(run: Any, loader: Any) -> tuple[list[float], int, int]:
     return model.weight.flatten().tolist(), 2 * promised, batches
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", LOADERS)
 def test_steps_and_weights_match_single_process(kind: str) -> None:
     ((weights, promised, batches),) = run_job(lambda run: train(run, LOADERS[kind]()), workers=1)
@@ -58,6 +60,7 @@ def test_batch_with_fewer_samples_than_workers_is_rejected() -> None:
         run_job(lambda run: train(run, DataLoader(DATA, 2)), workers=3, split_batches=True)
 
 
+@pytest.mark.slow
 def test_workers_take_turns_in_evaluation_with_batches_of_one() -> None:
     def body(run: Any) -> float:
         train(run, DataLoader(DATA, 4))

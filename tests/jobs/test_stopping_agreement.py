@@ -160,6 +160,7 @@ SLOW = [None, (1, 0), (0, 1)]
 # --- looks ---
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("slow", SLOW)
@@ -202,6 +203,8 @@ def test_interrupt_stops_all_workers_in_same_step(slow: tuple[int, int] | None, 
     assert all_steps(results) in ([1, 2, 3, 4], [1, 2, 3, 4, 5])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("slow", SLOW)
 @pytest.mark.parametrize("evaluates", [0, 1, 2])
 def test_patience_stops_all_workers_together(slow: tuple[int, int] | None, evaluates: int) -> None:
@@ -307,6 +310,8 @@ def test_evaluation_during_steps_of_others_is_not_training() -> None:
     assert [len(steps) for steps in left_early.steps] == [1, 1, 1, 0, 0]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", [{"epochs": 2}, {"steps": 7}])
 def test_evaluation_after_stop_is_complete(how: dict[str, int]) -> None:
     """What a script prints last is the accuracy on its test data, not on the first batch of it."""

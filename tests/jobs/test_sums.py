@@ -110,6 +110,7 @@ def test_non_numeric_values_are_rejected(given: Any) -> None:
 # --- within training ---
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @every_pace
 @pytest.mark.parametrize("workers", [2, 3])
@@ -143,6 +144,8 @@ def test_validation_loss_and_early_stop_agree_on_all_workers(pace: Pace, workers
     assert len(results[0]) == next(epoch for epoch in range(30) if epoch + 5 * (workers - 1) / 2 > 8) + 1
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @every_pace
 def test_per_batch_sum_covers_workers_with_batch(pace: Pace) -> None:
     def body(run: Any) -> Any:
@@ -171,6 +174,8 @@ def test_per_batch_sum_covers_workers_with_batch(pace: Pace) -> None:
         assert set(workers) == {2}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [1, 2, 3])
 def test_endless_loader_has_epochs_of_declared_length(workers: int) -> None:
     """Nine batches, so that with 2 workers one has more of them."""

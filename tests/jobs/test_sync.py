@@ -86,6 +86,8 @@ def test_workers_match_single_process_on_global_batch(name: str, workers: int, s
         assert_same_bits(results[0], other)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.shared_memory
 @pytest.mark.parametrize("name", ["momentum", "adamw", "rmsprop", "adafactor"])
 def test_shard_count_does_not_change_result(name: str) -> None:
@@ -284,6 +286,7 @@ def test_other_dtypes_train_and_stay_equal_on_all_workers(dtype: torch.dtype) ->
     torch.testing.assert_close(first, expected)
 
 
+@pytest.mark.slow
 def test_private_copies_follow_shared_parameters() -> None:
     data, model = make_data(64), make_model()
 
@@ -382,6 +385,7 @@ def test_clipping_in_loop_uses_global_norm(workers: int, servers: int, order: fl
         assert_same_bits(result[0], results[0][0])
 
 
+@pytest.mark.slow
 def test_clip_option_uses_global_norm_for_any_batches() -> None:
     data, common = make_data(BATCH * 3 + 5), make_model()
 

@@ -90,6 +90,8 @@ def test_until_loss_and_patience_end_all_workers_together() -> None:
     assert {result["end"] for result in level} == {6 * 4}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 def test_early_break_does_not_block(servers: int) -> None:
     together = run_job(loop(3, leave=lambda rank, number, index: index == 1), workers=2, servers=servers)
@@ -112,6 +114,7 @@ def test_training_continues_after_worker_exits_early() -> None:
     assert run_job(body, workers=3) == [16.0, 0.0, 16.0]
 
 
+@pytest.mark.slow
 def test_evaluation_has_no_weight() -> None:
     """Samples of an evaluation do not add to the weight of the next gradient. If they did, uneven ones would shift the
     mean."""

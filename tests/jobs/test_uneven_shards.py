@@ -68,6 +68,8 @@ def single_process_rates(schedule, length):
     return rates[length - 1 :: length]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_remote", [False, True])
 @pytest.mark.parametrize("is_wrapped", [True, False])
 @pytest.mark.parametrize("pace", ["local:2", "sync", "overlap:2", "quorum:1", "bounded:1", "async", "async:2"])
@@ -76,16 +78,20 @@ def test_worker_without_last_batch_has_rate_of_single_process(pace, is_wrapped, 
     assert rates == [single_process_rates(linear_decay, 4)] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "local:3"])
 @pytest.mark.parametrize("assign", ["hash", "block", "lease"])
 def test_schedule_ends_with_run_at_every_assignment(assign, pace):
     assert rates_after_epochs(pace, num_batches=25, assign=assign) == [single_process_rates(linear_decay, 13)] * 2
 
 
+@pytest.mark.slow
 def test_chained_schedulers_follow_run():
     assert rates_after_epochs("sync", schedule=chain, is_wrapped=False) == [single_process_rates(chain, 4)] * 2
 
 
+@pytest.mark.slow
 def test_first_evaluation_in_training_mode_does_not_hide_schedule():
     def body(run):
         model, optimizer, loader = wrap_all(run, 7)

@@ -144,6 +144,8 @@ def workdir(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("step", [3, 2], ids=["next step", "same step"])
 def test_kill_at_any_call_leaves_valid_checkpoint(workdir: Path, step: int) -> None:
     run(sys.executable, "-c", WRITER + KILL_AT_CALLS, str(workdir), str(step))

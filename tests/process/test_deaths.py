@@ -160,6 +160,7 @@ def test_worker_killed_in_any_state_is_replaced(state: str, runner: Runner) -> N
     assert ended.log(0).splitlines()[-1] == "the end"
 
 
+@pytest.mark.slow
 def test_repeatedly_dying_worker_ends_run(runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "2", args=["between wraps", "1"])
     died = [event["text"] for event in ended.events if event.get("kind") == "died"]
@@ -234,6 +235,7 @@ def test_unresponsive_survivors_are_terminated(runner: Runner) -> None:
     assert_death_reported(ended, "worker", 1, "was killed by SIGKILL")
 
 
+@pytest.mark.slow
 def test_forkserver_death_ends_run(runner: Runner) -> None:
     ended = runner.run(DYING, "--servers", "1", args=["zygote", ""])
     assert ended.code == 4, ended.err

@@ -18,6 +18,7 @@ def export(runner: Runner, *words: str) -> str:
     return ended.out
 
 
+@pytest.mark.slow
 def test_env_sets_value_and_names_missing_variable(runner: Runner) -> None:
     ended = runner.run(f"import os, paceline\npaceline.init()\nassert os.environ['MODE'] == {MODE!r}", *OPTIONS)
     assert (ended.code, "--env cannot forward TOKEN" in ended.err) == (0, True), ended.err

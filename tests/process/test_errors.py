@@ -82,6 +82,7 @@ def test_syntax_error_is_reported_in_python_format(runner: Runner) -> None:
     assert "paceline/engine" not in traceback
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [0, pytest.param(3, marks=pytest.mark.long)])
 def test_script_can_exit_despite_hanging_threads(code: int, runner: Runner) -> None:
     hangs = "import os, threading; threading.Thread(target=threading.Event().wait).start()"
@@ -128,6 +129,8 @@ UNSUITABLE = {
 IN_ONE_PROCESS = {"a batch without a count", "LBFGS", "a wrap of worker 0 alone"}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "what", [pytest.param(what, marks=pytest.mark.long) if what in IN_ONE_PROCESS else what for what in UNSUITABLE]
 )
@@ -154,6 +157,7 @@ def test_oversized_model_is_rejected_with_both_sizes(runner: Runner) -> None:
     assert "fix: " in error
 
 
+@pytest.mark.slow
 def test_server_rejects_optimizer_defined_in_script(runner: Runner) -> None:
     own = script(before="optimizer = OwnSGD(model.parameters(), lr=0.1)")
     error = assert_failed(runner.run(own, "--servers", "1"), 3)

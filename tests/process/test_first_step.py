@@ -128,6 +128,7 @@ def test_difference_from_single_process_is_reported(kind: str, message: str, run
     assert message in reported
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind", ["mean", "sum of a batch", "processes", "accumulation", "clipping", "evaluated", "average of all"]
@@ -161,6 +162,7 @@ def test_per_sample_values_stay_local_with_hash_assignment(runner: Runner) -> No
     assert [event["text"] for event in ended.events if event.get("kind") == "alarm"] == []
 
 
+@pytest.mark.slow
 def test_mismatch_ends_run_before_training_on_request(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--check-first-step", "error", args=["sum"])
     assert ended.code == 3

@@ -36,6 +36,8 @@ for sequences, lengths, labels in loader:
 """
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "message"), [("unmasked", "the model reads the padding"), ("masked", "step as in one")]
 )

@@ -78,6 +78,7 @@ def test_worker_has_only_listed_patches(runner: Runner, setup: str, expected: st
         assert {"builtins.open", "torch.save", expected} <= set(result["found"])
 
 
+@pytest.mark.slow
 def test_doctor_lists_patches_in_their_order(runner: Runner) -> None:
     records = json.loads(runner.paceline("doctor", "--patches", "--json").out)
     assert [record["name"] for record in records if "torch.save" in record["targets"]] == [

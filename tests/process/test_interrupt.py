@@ -99,6 +99,7 @@ def test_sigterm_to_all_processes_saves_checkpoint(runner: Runner) -> None:
     assert " saved in " in "".join(event["text"] for event in ended.events if event.get("kind") == "checkpoint")
 
 
+@pytest.mark.slow
 def test_sigterm_to_single_worker_ends_only_that_worker(runner: Runner) -> None:
     runner.write("counting.py", kills.COUNTING_MODULE)
     running = runner.start_run(kills.ENDLESS_COUNT_SCRIPT)
@@ -113,6 +114,7 @@ def test_sigterm_to_single_worker_ends_only_that_worker(runner: Runner) -> None:
     assert [event["rank"] for event in running.end().events if event.get("kind") == "died"] == [1]
 
 
+@pytest.mark.slow
 def test_ctrl_c_followed_by_sigterm_saves_checkpoint(runner: Runner) -> None:
     running = runner.start_run(ENDLESS)
     running.wait_for_output("round 5\n")

@@ -130,6 +130,7 @@ def test_launch_runs_function_in_every_worker_like_spawn(spawning: CommandResult
     assert log == "\n".join(expected_lines).replace("worker 0", "worker 2") + "\n"
 
 
+@pytest.mark.slow
 def test_launch_leaves_caller_state_unchanged(spawning: CommandResult) -> None:
     lines = [line for line in spawning.out.splitlines() if line.startswith(("changed", "it failed"))]
     assert lines == ["changed []", "it failed", "changed []"], spawning.err
@@ -142,6 +143,7 @@ def fail_on_one_worker(rank: int, wanted: int) -> None:
     paceline.init().wrap(optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [pytest.param(0, marks=pytest.mark.long), 1])
 def test_launch_propagates_worker_exception(servers: int, tmp_path: Path) -> None:
     seen: list[Any] = []

@@ -105,6 +105,7 @@ def share_and_wait(rank: int, pipe: str) -> None:
     signal.pause()
 
 
+@pytest.mark.slow
 def test_slow_watcher_does_not_block_and_watcher_error_propagates(tmp_path: Path) -> None:
     """It goes on only when a worker has been served."""
     pipe, runs = tmp_path / "pipe", tmp_path / "runs"

@@ -87,6 +87,7 @@ def event_texts(ended: CommandResult) -> list[str]:
     return [event.get("text", "") for event in ended.events]
 
 
+@pytest.mark.slow
 def test_pipelined_model_matches_single_process(runner: Runner) -> None:
     """The twin's ``forward`` is called by the script itself, so its layout has no effect, which is told."""
     ended = runner.run(WITH_REFERENCE_MODEL, "--workers", "2", "--layout", "pipeline:2:4")

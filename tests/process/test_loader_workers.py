@@ -87,6 +87,7 @@ for x in loader:
 """
 
 
+@pytest.mark.slow
 def test_loader_process_exits_if_worker_is_killed_at_startup(runner: Runner) -> None:
     ended = runner.run(KILLED_AT_START, "--workers", "1")  # fails if a process is left
     assert (ended.code, (ended.cwd / "killed").exists()) == (0, True), ended.err

@@ -12,6 +12,7 @@ from tests.support.processes.runner import Runner
 long = partial(pytest.param, marks=pytest.mark.long)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "pace", "faults"),
     [
@@ -38,6 +39,7 @@ def test_optimizer_of_only_worker_survives_kill(kind: str, pace: str, faults: st
         assert outcome.results == run().results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_workers", "options", "faults"),
     [

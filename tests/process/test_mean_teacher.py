@@ -26,6 +26,7 @@ def assert_new_processes_begin_with_known_teacher(outcome: Outcome, *, at_least:
     assert not teacher_warnings(outcome)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "update", "faults"),
     [
@@ -49,6 +50,7 @@ def test_teacher_is_bit_exact_after_resume(options: str, update: str, faults: st
     assert sum(sizes.values()) < 1.5 * sizes["model.safetensors"], "the unchanged base is saved twice"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "faults"),
     [("", "kill-1-11"), long("", "kill-1-3 stop-0-12 kill-0-14"), long(HOSTS, "kill-1-11 kill-0-19")],
@@ -66,6 +68,7 @@ def test_added_worker_gets_teacher(runner: Runner) -> None:
     assert_new_processes_begin_with_known_teacher(outcome, at_least=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_workers", "options", "update", "faults"),
     [

@@ -28,6 +28,7 @@ def share(model):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), pytest.param(("--hosts", "localhost:2"), marks=pytest.mark.long)])
 def test_unwrapped_script_warns_once_before_exit(options: tuple[str, ...], runner: Runner) -> None:
     waits = "import os, select\ntrain()\nwhile not os.path.exists('end'):\n    select.select([], [], [], 0.05)\n"
@@ -50,6 +51,8 @@ def test_ctrl_c_and_resume_explain_why_unwrapped_script_has_no_checkpoint(runner
     assert WARNING in runner.paceline("resume").error
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "rest",
     [
@@ -64,6 +67,7 @@ def test_wrapped_script_gets_no_warning(rest: str, runner: Runner) -> None:
     assert WARNING not in ended.err
 
 
+@pytest.mark.slow
 def test_help_output_gets_no_warning(runner: Runner) -> None:
     ended = runner.run("import argparse; argparse.ArgumentParser().parse_args()", args=["--help"])
     assert (ended.code, WARNING in ended.err) == (0, False)

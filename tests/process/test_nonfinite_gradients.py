@@ -123,6 +123,7 @@ def test_run_continues_without_nonfinite_worker_if_no_restarts(runner: Runner) -
     assert died["text"].endswith("the other goes on without it")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["--pace sync", pytest.param("--pace bounded:2", marks=pytest.mark.long)])
 def test_mostly_nonfinite_gradients_end_run_with_advice(options: str, runner: Runner) -> None:
     ended = runner.run(NONFINITE_SCRIPT.replace("run.rank == 1 and", ""), *options.split(), args=["2,3,4,5", "nan"])

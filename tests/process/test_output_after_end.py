@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.processes.runner import Runner
 
 SCRIPT = """
@@ -31,6 +33,7 @@ for name in ("first", "second"):
 """
 
 
+@pytest.mark.slow
 def test_epochs_after_end_print_nothing(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "1", "--epochs", "2")
     assert ended.code == 0, ended.err
@@ -57,6 +60,7 @@ for fold in range(2):
 """
 
 
+@pytest.mark.slow
 def test_training_loop_after_end_is_no_evaluation(runner: Runner) -> None:
     ended = runner.run(FOLDS, "--workers", "2", "--epochs", "1")
     assert ended.code == 0, ended.err

@@ -83,6 +83,7 @@ LINES = {
 LONG_CASES = {*LINES} - {("async", 1)}  # `make long` runs these too
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pace", "servers"), [pytest.param(*line, marks=pytest.mark.long) if line in LONG_CASES else line for line in LINES]
 )

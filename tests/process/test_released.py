@@ -131,6 +131,7 @@ print(json.dumps([*outputs, *inputs, saved["optimizer"].param_groups[0]["lr"], s
 """
 
 
+@pytest.mark.slow
 def test_objects_pickled_by_version_0_2_load() -> None:
     command = [sys.executable, "-c", LOAD_WHOLE, str(RELEASED / "0.2" / "whole.pt")]
     loaded = subprocess.run(command, capture_output=True, text=True, cwd=ROOT)

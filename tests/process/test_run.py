@@ -288,6 +288,7 @@ def test_ordinary_script_works_and_can_exit_early(ordinary: CommandResult) -> No
     assert ended.json_output["status"] == "done"
 
 
+@pytest.mark.slow
 def test_barriers_keep_no_files_open(ordinary: CommandResult) -> None:
     """Many systems allow a process 1,024, and a script may have more barriers than that."""
     first, *later = (int((ordinary.directory / f"open-{number}").read_text()) for number in range(3))

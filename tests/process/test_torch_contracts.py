@@ -72,6 +72,8 @@ FEATURES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("setup", [DDP, WRAPPED], ids=["unchanged", "wrapped"])
 def test_patches_accept_all_parameters_of_their_originals(setup: str, runner: Runner) -> None:
     runner.write("list_parameters.py", LIST_PARAMETERS)
@@ -89,6 +91,8 @@ def test_patches_accept_all_parameters_of_their_originals(setup: str, runner: Ru
     assert missing == {}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("feature", FEATURES)
 def test_feature_gives_result_of_torchrun_despite_kill(feature: str, runner: Runner) -> None:
     if feature == "manual_finalization" and not hasattr(torch.nn.parallel.DistributedDataParallel, "finalize_backward"):

@@ -90,6 +90,7 @@ def sandbox_prefix(request: pytest.FixtureRequest) -> tuple[str, ...]:
     return () if request.param == "here" or is_container else IN_CONTAINER
 
 
+@pytest.mark.slow
 def test_trial_file_changes_are_visible_only_to_script(runner: Runner, sandbox_prefix: tuple[str, ...]) -> None:
     ended = assert_no_side_effects(runner, sandbox_prefix, WRITES, "-c", TRIAL)
     assert ended.code == 0, ended.err

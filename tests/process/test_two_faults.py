@@ -11,6 +11,7 @@ from tests.support.two_faults.plans import Fault, JobPlan
 from tests.support.two_faults.runs import check_samples, list_problems, run_plan
 
 
+@pytest.mark.slow
 def test_leased_epoch_has_same_batches_after_larger_resume(tmp_path: Path) -> None:
     """The checkpoints are at the ends of epochs, whose last samples are cut into one batch for each worker."""
     faults = Fault("kill_launcher", 3, place="after_epoch", epoch=1), Fault("kill_launcher", 3, place="after_epoch")

@@ -75,6 +75,7 @@ def class_names(expression: ast.expr) -> set[str]:
     return set()
 
 
+@pytest.mark.slow
 def test_docstrings_name_only_existing_exceptions() -> None:
     assert unknown_exceptions(package_trees()) == []
 

@@ -80,6 +80,7 @@ def foreign_changes(tree: ast.Module) -> Iterator[str]:
                     yield ast.unparse(node)
 
 
+@pytest.mark.slow
 def test_no_other_file_changes_foreign_code() -> None:
     assert [f"{file}: {change}" for file, tree in package_trees().items() for change in foreign_changes(tree)] == []
 
@@ -117,6 +118,7 @@ def targets_by_library() -> Iterator[object]:
         yield pytest.param(library, own, id=library, marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # of the libraries' imports
 @pytest.mark.parametrize(("library", "targets"), list(targets_by_library()))
 def test_each_target_exists(library: str, targets: list[str]) -> None:

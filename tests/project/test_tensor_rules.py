@@ -2,6 +2,8 @@
 
 import ast
 
+import pytest
+
 from tests.support.jobs.torch_defaults import FACTORY_NAMES
 from tests.support.syntax_trees import package_trees
 
@@ -10,6 +12,7 @@ UNCHECKED = ("extensions/columns/", "extensions/ddp/", "extensions/embeddings/ma
 FOLLOWS_SCRIPT = ("run/memory_dry_run.py",)
 
 
+@pytest.mark.slow
 def test_each_new_tensor_has_explicit_device() -> None:
     """Write ``device="cpu"``, the device of another tensor, or ``device=None`` if the script's default is meant."""
     assert not [
@@ -25,6 +28,7 @@ def test_each_new_tensor_has_explicit_device() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_modules_that_call_c_take_addresses_only_from_c_calls() -> None:
     for file, tree in package_trees().items():
         attributes = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}

@@ -46,6 +46,7 @@ def test_both_pages_quote_messages_once() -> None:
         assert len(set(page)) == len(page)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", sorted({*QUOTED, *QUOTED_IN_CHINESE}))
 def test_quoted_message_exists_in_package(message: str) -> None:
     assert any(message in text for text in source_strings())

@@ -46,6 +46,7 @@ EXPECTED_EVENTS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "first",
     [
@@ -79,6 +80,7 @@ def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> Non
         assert met[what] > 10, what
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world", "seed"),
     [

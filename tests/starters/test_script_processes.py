@@ -111,6 +111,7 @@ def default_signals():
         signal.signal(number, signal.SIG_IGN)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("default_signals")
 @pytest.mark.parametrize("starter", STARTERS)
 def test_children_end_as_under_python(starter: str, start, runner: Runner) -> None:
@@ -141,6 +142,7 @@ train(2)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("starter", STARTERS)
 def test_killed_worker_leaves_no_child_and_no_shared_memory(starter: str, start, runner: Runner) -> None:
     start(starter, KILLED).end()
@@ -177,6 +179,7 @@ def saved_steps(ended) -> list[int]:
     return sorted(int(path.name.removeprefix("step-")) for path in ended.directory.glob("checkpoints/step-*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_early", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("starter", STARTERS)
 def test_sigterm_saves_before_script_handler_exits(starter: str, is_early: bool, start, runner: Runner) -> None:

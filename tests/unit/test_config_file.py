@@ -92,6 +92,7 @@ def write_config(directory: Path, text: str) -> Path:
     return path
 
 
+@pytest.mark.slow
 @given(job=jobs, script=st.none() | st.text(), args=st.lists(st.text()).map(tuple))
 def test_dump_and_load_round_trip(
     tmp_path_factory: pytest.TempPathFactory, job: Job, script: str | None, args: tuple[str, ...]

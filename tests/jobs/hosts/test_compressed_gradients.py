@@ -55,6 +55,7 @@ def test_float64_gradients_are_sent_uncompressed(
     assert not seen.left
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @EACH_PLACEMENT
 @pytest.mark.parametrize(
@@ -155,6 +156,7 @@ CLIPPED: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("options", CLIPPED.values(), ids=CLIPPED)
 def test_clipping_uses_decoded_gradients(options: dict[str, Any]) -> None:
@@ -169,6 +171,8 @@ def test_clipping_uses_decoded_gradients(options: dict[str, Any]) -> None:
     assert torch.tensor(there[0]).norm().item() == pytest.approx(torch.tensor(here[0]).norm().item(), rel=0.01)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("spikes", [[3], pytest.param([0, 4, 5], marks=pytest.mark.long)], ids=str)
 @pytest.mark.parametrize(
     "way", [way if way in ("1+1", "star") else pytest.param(way, marks=pytest.mark.long) for way in CLIPPED]

@@ -63,6 +63,7 @@ def share(run: Any) -> list[float]:
     return [*net.weight[0].tolist(), *net.bias.tolist(), *state[0].tolist(), *store.pull("table").tolist()]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @places
 @pytest.mark.parametrize("pace", ["sync", "async", "local:2", "async:2"])

@@ -105,6 +105,8 @@ def route(request, monkeypatch):
     return request.param
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("places", "route"),
     [
@@ -134,6 +136,8 @@ def test_each_workers_weights_follow_formula_and_end_as_their_average(pace, step
     assert (seen.alone, seen.left) == (0, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS[name] for name in ("3", "one-host", "2+2+1")])
 @pytest.mark.parametrize("steps", [31, 20])
 def test_doubled_periods_follow_formula(places, steps, seen):
@@ -156,6 +160,8 @@ def test_doubled_periods_follow_formula(places, steps, seen):
     assert (seen.alone, seen.left) == (0, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("places", "route", "first", "second"),
     [
@@ -219,6 +225,8 @@ def test_workers_with_fewer_steps_block_nobody(counts):
     assert multi_host == pytest.approx(single_host, abs=1e-11)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["3"]])
 @pytest.mark.parametrize("steps", [8, 5])
 def test_load_discards_changes_that_are_in_flight_or_unsent(places, steps):
@@ -237,6 +245,8 @@ def test_load_discards_changes_that_are_in_flight_or_unsent(places, steps):
     assert all(torch.equal(result, flat(make_model())) for result in run_on(places, body, pace="overlap:5"))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["2+2+1"]])
 @pytest.mark.parametrize("pace", ["overlap:4", "local:4"])
 def test_weights_loaded_for_evaluation_and_put_back_change_nothing(pace, places):
@@ -297,6 +307,8 @@ def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(route, monkey
     assert not cuts
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["2+2+1"]])
 @pytest.mark.parametrize("route", ["mesh", "one_reducer"], indirect=True)
 def test_run_with_codec_is_repeatable_and_close_to_formula(places, route):
@@ -313,6 +325,7 @@ def test_run_with_codec_is_repeatable_and_close_to_formula(places, route):
     assert 1e-4 < (first - expected).norm() / (flat(make_model()) - expected).norm() < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("route", ["mesh", "one_reducer"], indirect=True)
 @pytest.mark.parametrize("seed", range(6))
@@ -342,6 +355,8 @@ def test_random_cuts_with_codec_lose_no_step_and_keep_hosts_equal(seed, route, m
     assert (first - expected).norm() < 0.01 * expected.norm()  # one lost step of one worker would be 0.015 or more
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["none", "int8"])
 @pytest.mark.parametrize("dtypes", [(torch.float32, torch.bfloat16), (torch.bfloat16,), (torch.float16,)], ids=str)
 @pytest.mark.parametrize(("pace", "places"), [("overlap:4", PLACEMENTS["2+2+1"]), ("local:4", PLACEMENTS["5"])])
@@ -367,6 +382,8 @@ def test_16_bit_parameters_go_by_allreduce_and_are_compressed(pace, places, dtyp
         assert sent_bytes[1] < 2 * 2 * 1.1 * results[0].numel()  # two averages, each of at most two copies
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS[name] for name in ("3", "2", "2+2+1", "5")])
 @pytest.mark.parametrize("pace", ["local:3:nesterov", "local:3", "overlap:3"])
 def test_epochs_of_local_steps_go_by_allreduce_and_match_single_host(pace, places, seen):
@@ -378,6 +395,8 @@ def test_epochs_of_local_steps_go_by_allreduce_and_match_single_host(pace, place
     assert not seen.left
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("route", ["one_reducer"], indirect=True)
 @pytest.mark.parametrize("pace", ["local:3:nesterov", "overlap:3"])
 def test_epochs_with_one_reducer_match_single_host(pace, route, seen):
@@ -389,6 +408,8 @@ def test_epochs_with_one_reducer_match_single_host(pace, route, seen):
     assert not seen.left
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(("pace", "uses_allreduce"), [("overlap:3", True), ("local:3:nesterov", False)])
 def test_plain_averages_need_no_equal_processors(pace, uses_allreduce, seen, monkeypatch):
     names = map(str, range(10**6))

@@ -47,6 +47,7 @@ ONE_OF_THEM = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("make", OPTIMIZER_FACTORIES.values(), ids=OPTIMIZER_FACTORIES)
@@ -163,6 +164,8 @@ def test_norm_excludes_nonfinite_gradients(bad: int, seen: TrafficCounts) -> Non
     assert not seen.left
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], ("", "", "b", "b")], ids=["3", "2+2"])
 def test_densely_sent_table_is_clipped(places: tuple[str, ...], seen: TrafficCounts) -> None:
     """With momentum each value of a table changes in each step: its gradient is sparse, and brought as a dense one."""
@@ -183,6 +186,8 @@ def test_densely_sent_table_is_clipped(places: tuple[str, ...], seen: TrafficCou
     assert (seen.aggregated_pushes, seen.norms, seen.left) == (4, 2, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("without", [0, 1])
 def test_clipping_on_only_some_workers_raises(without: int) -> None:
     how = CLIPPING_STYLES["by norm"][0]
@@ -202,6 +207,8 @@ def test_step_can_be_skipped_after_norm(seen: TrafficCounts) -> None:
     assert not seen.left
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", ONE_OF_THEM)
 def test_state_loaded_by_scripts_reaches_all(places: tuple[str, ...], seen: TrafficCounts) -> None:
     assert run_job(load_weights_and_step, workers=len(places), elsewhere=True, hosts=places) == [
@@ -210,6 +217,7 @@ def test_state_loaded_by_scripts_reaches_all(places: tuple[str, ...], seen: Traf
     assert (seen.aggregated_pushes, seen.left) == (4, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], SEVERAL["1+2+1"], ("", "b", "b")], ids=["3", "1+2+1", "1+2"])
 @pytest.mark.parametrize("loads", [0, 1])
@@ -253,6 +261,8 @@ def test_learning_rate_set_in_step_of_load_reaches_all(lr_change_step: int, plac
     assert run_job(body, workers=len(places), elsewhere=True, hosts=places) == [28.0] * len(places)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], SEVERAL["1+2+1"]], ids=["3", "1+2+1"])
 def test_rows_of_earlier_step_do_not_count_again(places: tuple[str, ...]) -> None:
     multi_host, single_host = run_remote_and_local(train_alternating_tables, places)
@@ -287,6 +297,7 @@ def test_broken_link_falls_back_to_star(
     assert seen.left == 3
 
 
+@pytest.mark.slow
 def test_worker_that_exits_first_is_not_reported_lost(monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts) -> None:
     """Worker 2 has left already when worker 1 checks, after its last step, whether it still reaches all others."""
     check, changed, has_left, steps, num_checks = (

@@ -74,6 +74,7 @@ def train_with_cuts(run: Any, *, clips: bool = False, has_table: bool = False, c
     return [value for tensor in modules.state_dict().values() for value in tensor.flatten().tolist()]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("options", [{}, {"clips": True}, {"has_table": True}], ids=str)

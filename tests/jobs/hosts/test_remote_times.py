@@ -16,6 +16,8 @@ def work() -> float:
     return time.monotonic() - start_s
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "local:3", "overlap:3", "async:3"])
 def test_compute_time_has_batches_but_not_blocking_calls(pace: str) -> None:
     def train(run: Any) -> None:

@@ -37,6 +37,7 @@ from tests.support.jobs.remote_training import (
 PLACES: dict[str, tuple[str, ...]] = {"beside": ("", ""), "mirror": ("", "b"), "away": ("a", "b")}
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("make", OPTIMIZER_FACTORIES.values(), ids=OPTIMIZER_FACTORIES)
@@ -50,6 +51,8 @@ def test_remote_workers_match_local_bitwise(
     )
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", [("a", "a"), ("a", "b")], ids="".join)
 def test_remote_workers_overlap_sending_with_backward(hosts: tuple[str, str]) -> None:
     """This includes workers that are all on one host, which is not the coordinator's."""
@@ -76,6 +79,7 @@ def test_remote_workers_match_with_batch_norm_and_clipping(how: dict[str, bool],
         assert there == here
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
@@ -128,6 +132,7 @@ def test_local_step_paces_match_local_workers(pace: str) -> None:
     assert run_job(final, elsewhere=True, **job_options) == run_job(final, elsewhere=False, **job_options)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("kind", [optim.SGD, optim.SparseAdam, optim.Adagrad])
@@ -138,6 +143,8 @@ def test_sparse_rows_are_sent_sparse_and_match_bitwise(
     assert there == run_job(lambda run: train_embedding(run, lambda p: kind(p, lr=0.1)), elsewhere=False)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def test_rows_of_earlier_step_do_not_count_again(hosts: tuple[str, ...]) -> None:
     assert run_job(train_alternating_tables, elsewhere=True, hosts=hosts) == run_job(
@@ -145,6 +152,8 @@ def test_rows_of_earlier_step_do_not_count_again(hosts: tuple[str, ...]) -> None
     )
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def test_model_wrapped_after_epoch_keeps_buffers(hosts: tuple[str, ...]) -> None:
     def body(run: Any) -> list[float]:
@@ -163,6 +172,8 @@ def test_model_wrapped_after_epoch_keeps_buffers(hosts: tuple[str, ...]) -> None
     assert run_job(body, elsewhere=True, hosts=hosts) == [[3.0] * 8] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def test_buffers_are_identical_after_mid_epoch_stop(hosts: tuple[str, ...]) -> None:
     first, second = run_job(
@@ -189,6 +200,8 @@ def test_state_loaded_by_one_worker_reaches_all(loads: int, hosts: tuple[str, ..
     assert run_job(body, elsewhere=True, hosts=hosts) == [[58.0, 56.0]] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def test_clamped_parameters_are_identical_after_epoch(hosts: tuple[str, ...]) -> None:
     """Worker 0 has a batch more than worker 1, which misses its step."""
@@ -233,6 +246,7 @@ def user_notices(heard: list[Any]) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_warnings_of_worker_0_are_shown(launcher_events: list[Any]) -> None:
     def body(run: Any) -> None:
         rows = run.wrap(range(8), count=lambda _: 1)
@@ -273,6 +287,8 @@ def test_gradients_are_checked_before_and_after_step(launcher_events: list[Any])
     assert user_notices(launcher_events) == ["warning: the script reads gradients after optimizer.step()"]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["shared", "own"])
 def test_unwrapped_loader_warns_only_with_shared_data(kind: str, launcher_events: list[Any]) -> None:
     def body(run: Any) -> None:
@@ -344,6 +360,7 @@ def test_mid_epoch_evaluation_has_no_weight(hosts: tuple[str, ...]) -> None:
     assert run_job(body, elsewhere=True, hosts=hosts) == run_job(body, elsewhere=False)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def test_optimizer_state_is_exposed_and_loaded(hosts: tuple[str, ...]) -> None:
@@ -435,6 +452,8 @@ def _plain(options: dict[str, Any]) -> dict[str, Any]:
     return options | ({"pace": parse_pace(options["pace"])} if "pace" in options else {})
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [1, 0])
 def test_overlap_without_allreduce_warns(launcher_events: list[Any], servers: int) -> None:
     options = {"workers": 3, "hosts": ("", "b", "c"), "servers": servers, "pace": "overlap:4"}

@@ -162,12 +162,16 @@ def assert_follows_formula(places, optimizer_name, choose_factor, pace, **option
     assert max(factors) > 1.2
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("pace", ["sync", "local:3", "overlap:4:1"])
 def test_auto_follows_formula(pace, places):
     assert_follows_formula(places, "adam", math.sqrt if pace == "sync" else float, pace, scale_lr="auto")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["3"]])
 @pytest.mark.parametrize(
     ("optimizer_name", "pace", "servers"),
@@ -177,17 +181,21 @@ def test_sgd_gets_whole_gain_and_may_change_own_rate(optimizer_name, pace, serve
     assert_follows_formula(places, optimizer_name, float, pace, scale_lr="auto", servers=servers)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "overlap:4"])
 @pytest.mark.parametrize(("setting", "factor"), [("sqrt", math.sqrt(3)), ("linear", 3), (1.5, 1.5)])
 def test_fixed_factor_applies_from_first_step(setting, factor, pace):
     assert_follows_formula(PLACEMENTS["3"], "adam", lambda _: factor, pace, scale_lr=setting)
 
 
+@pytest.mark.slow
 def test_process_groups_apply_factor(monkeypatch):
     monkeypatch.setenv("PACELINE_GROUPS", "gloo")
     assert_follows_formula(PLACEMENTS["one-host"], "sgd", float, "sync", scale_lr="auto")
 
 
+@pytest.mark.slow
 def test_run_with_codec_is_repeatable_and_has_nearly_same_factors():
     options = {"dtype": torch.float32, "pace": "overlap:4:1", "scale_lr": "auto"}
     first, *others = (each for _ in range(2) for each in train(PLACEMENTS["3"], "adam", codec="int4", **options))
@@ -212,11 +220,15 @@ def test_factor_falls_when_workers_leave(setting):
     assert changes[3::4] == pytest.approx([3, 2, 1])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["one-host"]])
 def test_custom_adam_gets_factor(places):
     assert_follows_formula(places, "own-adam", float, "local:3", scale_lr="auto")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["one-host"]])
 @pytest.mark.parametrize("pace", ["local:3", "sync"])
 def test_self_tuning_optimizer_gets_only_explicit_factor(pace, places):
@@ -245,6 +257,8 @@ def test_only_auto_backs_off_on_all_workers_and_recovers_slowly(setting, expecte
         assert later == pytest.approx(expected)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["one-host"]])
 def test_sgd_at_sync_halves_factor_when_gradient_turns_back(places):
     def body(run):

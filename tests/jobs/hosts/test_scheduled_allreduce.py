@@ -75,6 +75,8 @@ def train_on_slices(run: Any, num_workers: int, before_step: Callable[[nn.Sequen
     return [value for parameter in net.parameters() for value in parameter.flatten().tolist()]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [FIVE, ("", "b", "c", "b", "")], ids=["5", "2+2+1"])
 def test_hosts_match_one_process(places: tuple[str, ...], sent: list[RoundValues], seen: TrafficCounts) -> None:
     results = run_job(lambda run: train_on_slices(run, 5, lambda *_: None), workers=5, elsewhere=True, hosts=places)

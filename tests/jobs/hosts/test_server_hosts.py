@@ -67,6 +67,8 @@ def test_sync_steps_match_bitwise(make: Callable[[Any], optim.Optimizer], spread
     )
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", [{"norm": True}, {"clip": True}], ids=str)
 def test_sync_steps_match_bitwise_with_batch_norm_and_clipping(how: dict[str, bool]) -> None:
     there = run_on_separate_hosts(lambda run: train(run, OPTIMIZER_FACTORIES["adam"], **how))
@@ -93,6 +95,8 @@ def test_rows_go_to_owning_server(kind: Callable[..., optim.Optimizer], spread: 
     )
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @spreads
 def test_rows_of_earlier_step_do_not_count_again(spread: tuple[int, int]) -> None:
     assert run_on_separate_hosts(train_alternating_tables, spread) == run_locally(train_alternating_tables, spread)
@@ -200,6 +204,7 @@ def test_loaded_model_state_reaches_all(pace: str) -> None:
     assert run_on_separate_hosts(body, workers=workers, pace=pace) == run_locally(body, workers=workers, pace=pace)
 
 
+@pytest.mark.slow
 def test_nonfinite_gradient_is_dropped() -> None:
     def body(run: Any) -> list[float]:
         weight = nn.Parameter(torch.zeros(300, dtype=torch.float64))
@@ -235,6 +240,7 @@ def test_two_optimizers_have_separate_ranges() -> None:
     assert run_on_separate_hosts(body) == run_locally(body)
 
 
+@pytest.mark.slow
 def test_store_is_stepped_by_coordinator() -> None:
     def body(run: Any) -> float:
         store = run.store(value=torch.zeros(8))

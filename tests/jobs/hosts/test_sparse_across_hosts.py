@@ -91,6 +91,7 @@ def test_rows_are_all_gathered_and_averaged_per_host(
     assert not seen.left
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["2+2"], PLACEMENTS["3"]], ids=["2+2", "3"])
 @pytest.mark.parametrize("kind", [optim.SGD, optim.SparseAdam])

@@ -67,6 +67,8 @@ class TorchReduce:
         self.is_enabled, self.has_ended = False, True
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [("", "b", "c"), ("", "b", "", "b", "c", "c")], ids=["3", "2+2+2"])
 def test_gloo_matches_reducers(places: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts) -> None:
     made: type[AllReduce] = TorchReduce

@@ -43,6 +43,7 @@ from tests.support.jobs.training_loops import (
 PLACEMENTS = {"2+2": ("", "", "b", "b"), "1+3": ("", "b", "b", "b"), "2+1": ("", "", "b"), "mixed": ("", "b", "", "b")}
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("make", OPTIMIZER_FACTORIES.values(), ids=OPTIMIZER_FACTORIES)
@@ -134,6 +135,7 @@ def test_evaluations_and_nonfinite_gradients_work(
     assert not seen.left
 
 
+@pytest.mark.slow
 def test_average_in_transit_does_not_overwrite_nonfinite_gradient(
     monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
@@ -187,6 +189,8 @@ def test_average_in_transit_does_not_overwrite_nonfinite_gradient(
     assert (may_go.is_set(), seen.aggregated_pushes) == (True, 2)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 def test_state_loaded_by_scripts_reaches_all(places: tuple[str, ...], seen: TrafficCounts) -> None:
     assert run_job(load_weights_and_step, workers=len(places), elsewhere=True, hosts=places) == [

@@ -74,6 +74,8 @@ def read_sums(runner: Runner, name: str) -> list[Any]:
     return [json.loads((runner.cwd / f"{name}-{rank}.json").read_text()) for rank in (0, 1)]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(("pace", "step_names"), [("local:4", ["step4", "step28"]), ("overlap:5", [])])
 def test_buffers_agree_whenever_weights_do(pace: str, step_names: list[str], runner: Runner) -> None:
     ended = run_script(runner, "--pace", pace)
@@ -83,6 +85,7 @@ def test_buffers_agree_whenever_weights_do(pace: str, step_names: list[str], run
     assert ended.summary["samples"] == 3 * 80
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "faults",
@@ -95,6 +98,7 @@ def test_buffers_agree_after_kills(pace: str, faults: str, runner: Runner) -> No
     assert first == second
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["local:4", "overlap:5"])
 def test_buffers_stay_apart_without_broadcast_buffers(pace: str, runner: Runner) -> None:

@@ -65,6 +65,7 @@ def assert_harmless(decoder: FrameDecoder, data: bytes) -> None:
     assert len(decoder._buffer) < HEADER.size + MAX_BODY_BYTES
 
 
+@pytest.mark.slow
 @settings(max_examples=75)
 @given(STREAMS, st.lists(st.integers(0, 10**6), max_size=20))
 def test_messages_survive_any_chunking(stream: list[tuple[Any, int]], cuts: list[int]) -> None:
@@ -125,6 +126,7 @@ def test_bit_flips_in_stream_are_refused_or_harmless(
     assert_harmless(FrameDecoder(), bytes(data))
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(STREAMS.filter(bool), st.integers(0, 10**9))
 def test_truncated_stream_yields_complete_frames_and_waits(stream: list[tuple[Any, int]], cut: int) -> None:
@@ -141,6 +143,7 @@ def test_noise_is_refused_or_waits_for_more(data: bytes) -> None:
     assert_harmless(FrameDecoder(), data)
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(st.binary(max_size=60))
 def test_noise_in_valid_frame_is_refused_or_decoded(body: bytes) -> None:

@@ -55,6 +55,7 @@ def test_healthy_training_gives_no_warning(history: NormHistory) -> None:
     assert first_warning(history) is None
 
 
+@pytest.mark.slow
 def test_noise_gives_no_warning() -> None:
     noise = random.Random(0)
     history: NormHistory = [{name: noise.lognormvariate(0, 0.8) for name in "abcdefgh"} for _ in range(500)]

@@ -69,6 +69,7 @@ def test_samples_are_not_compared_if_one_count_is_missing_or_partial() -> None:
     assert not compare((0, samples(1, 6)), (0, samples(2, 6)), (1, samples(2, 1, planned=None)))
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_epochs_and_hardly_with_workers() -> None:
     def size_bytes(num_epochs: int, num_workers: int) -> int:
         tracemalloc.start()

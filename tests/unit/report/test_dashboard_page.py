@@ -38,6 +38,7 @@ def lane(data: dict[str, Any], rank: int) -> list[tuple[str, float, float]]:
     return [(span["state"], span["start_s"], span["stop_s"]) for span in data["spans"] if span["rank"] == rank]
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 3000), min_size=1, max_size=6))
 def test_bins_match_numpy_however_values_arrive(block_sizes: list[int]) -> None:
     values = np.random.default_rng(0).normal(size=sum(block_sizes))
@@ -69,6 +70,7 @@ def test_values_logged_after_epochs_keep_their_steps_in_long_run(tmp_path: Path)
     assert set(data["measured"]["samples"]["mean"]) == {8}
 
 
+@pytest.mark.slow
 def test_half_written_line_counts_once_it_is_complete(tmp_path: Path) -> None:
     content = write_metrics(tmp_path, [3.0, 2.0, 1.0]).read_bytes()
     follower = RunFollower(tmp_path)
@@ -100,6 +102,7 @@ def test_steps_that_resume_has_removed_disappear(tmp_path: Path, losses: list[fl
     assert read(follower)["measured"]["loss"]["mean"] == losses
 
 
+@pytest.mark.slow
 def test_preview_spans_long_run_and_does_not_change_full_result(tmp_path: Path) -> None:
     num_steps = PREVIEW_MIN_BYTES // 150
     write_metrics(tmp_path, [1.0] * num_steps)

@@ -12,6 +12,7 @@ from paceline.report.plots import describe_final_loss, plot_gradient_norms, plot
 from tests.support.reports import png_size, write_metrics
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "losses",
@@ -44,6 +45,7 @@ def test_loss_plot_is_skipped_without_metrics(tmp_path: Path) -> None:
     assert plot_loss(tmp_path) is None
 
 
+@pytest.mark.slow
 def test_gradient_plot_is_written_only_with_norms(tmp_path: Path) -> None:
     write_metrics(tmp_path, [3.0, 2.0])
     assert plot_gradient_norms(tmp_path) is None
@@ -70,6 +72,7 @@ def test_plot_heading_claims_no_mean_of_nonfinite_losses(tmp_path: Path) -> None
     assert describe_final_loss(steps) == "2.00: the last loss, at step 91 of 100"
 
 
+@pytest.mark.slow
 def test_loss_plot_handles_dollar_signs_and_worker_deaths(tmp_path: Path) -> None:
     run = tmp_path / r"costs $\frac$"
     run.mkdir()

@@ -81,6 +81,7 @@ def test_suggested_script_exists_from_any_directory(monkeypatch: pytest.MonkeyPa
     assert Path(shlex.split(suggest_next_command(name))[-1]).is_file()
 
 
+@pytest.mark.slow
 def test_flags_and_environment_override_demo_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = FakeEngine()
     monkeypatch.setenv("PACELINE_WORKERS", "3")
@@ -89,6 +90,7 @@ def test_flags_and_environment_override_demo_workers(monkeypatch: pytest.MonkeyP
     assert [job.workers for job in engine.jobs] == [3, 4]
 
 
+@pytest.mark.slow
 def test_default_demo_is_text_with_one_process_baseline(capsys: pytest.CaptureFixture[str], workdir: Path) -> None:
     engine = FakeEngine(speeds={1: 10, 2: 19})
     assert run(engine, epochs="2", servers="1") == 0
@@ -126,6 +128,7 @@ def test_explicit_demo_length_is_kept(flags: dict[str, str], args: tuple[str, ..
     assert [program.args for program in engine.programs] == [args, args]
 
 
+@pytest.mark.slow
 def test_speed_measurement_is_short_on_slow_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo, "BASELINE_DURATION_S", 0.25)
     engine = FakeEngine()
@@ -138,6 +141,7 @@ def test_demo_samples_are_multiple_of_global_batch() -> None:
     assert samples_within_time_budget(100.0, -5.0, workers=1) == 25 * 16
 
 
+@pytest.mark.slow
 def test_speedup_is_not_claimed_on_busy_host(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,6 +163,7 @@ def test_background_load_counts_only_usable_cores() -> None:
     assert CpuUsage.measure().busy_s > 0
 
 
+@pytest.mark.slow
 def test_slowdown_is_reported_and_explained(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(FakeEngine(speeds={1: 10, 2: 8}), "digits", compare=True) == 0
     out = capsys.readouterr().out
@@ -166,6 +171,7 @@ def test_slowdown_is_reported_and_explained(capsys: pytest.CaptureFixture[str]) 
     assert "\n  why     " in out
 
 
+@pytest.mark.slow
 def test_speedup_is_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     run(FakeEngine(speeds={1: 10, 2: 19}), "text", json=True)
     answer = json.loads(capsys.readouterr().out.splitlines()[-1])
@@ -183,11 +189,13 @@ def test_only_baseline_gets_batches_of_all_workers(flags: dict[str, Any], factor
     assert engine.batch_factors == [factor, 1]
 
 
+@pytest.mark.slow
 def test_speedup_excludes_gain_of_larger_batch(capsys: pytest.CaptureFixture[str]) -> None:
     run(FakeEngine(speeds={1: 10, 2: 20}, large_batch_gain=1.6), "linear", compare=True, json=True)
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["speedup"] == pytest.approx(2 / 1.6)
 
 
+@pytest.mark.slow
 def test_single_worker_demo_has_no_baseline() -> None:
     engine = FakeEngine()
     run(engine, "text", workers="1")
@@ -215,11 +223,13 @@ class HighWaitEngine(SummaryOverrideEngine):
         return {"waiting": 0.9}
 
 
+@pytest.mark.slow
 def test_demo_does_not_advise_against_own_command(capsys: pytest.CaptureFixture[str]) -> None:
     run(HighWaitEngine(), "linear")
     assert "  why " not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_columns_demo_trains_with_one_to_three_parties(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ def train_and_checkpoint(run: Path, servers: int = 2, without: str = "") -> Any:
     return model
 
 
+@pytest.mark.slow
 def test_rows_lists_table_stats(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     users = train_and_checkpoint(run).users.state_dict()
     assert run_command_line(["embeddings", "--json"]) == 0
@@ -94,6 +95,7 @@ def test_exported_rows_match_trained_model(run: Path, servers: int) -> None:
     assert torch.equal(films(IDS[:, None]), model.films(IDS[:, None]))
 
 
+@pytest.mark.slow
 def test_rows_errors_include_fix(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def error(*words: str) -> str:
         assert run_command_line(["embeddings", *words]) != 0

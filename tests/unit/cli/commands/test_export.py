@@ -114,6 +114,7 @@ def test_train_job_asks_for_kind_of_absent_script(workdir: Path, capsys: pytest.
     assert command[-2:] == ["paceline.cli.torchrun_rank", "/app/train.py"]
 
 
+@pytest.mark.slow
 def test_slurm_nodes_share_new_key_unless_user_has_key(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     script = run_export(capsys, "slurm", "--nodes", "2", "train.py")
     first, second, of_next_job, _ = (

@@ -65,6 +65,7 @@ def test_other_error_gets_general_fix(code: str) -> None:
     assert find_fix(fail(code)).startswith("correct the script; if it works on one machine, give desk")
 
 
+@pytest.mark.slow
 def test_missing_module_is_to_be_installed_or_included() -> None:
     text = fail("import absent")
     assert find_fix(text).startswith("python -m pip install absent")

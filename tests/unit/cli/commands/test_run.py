@@ -29,6 +29,7 @@ def run(engine: FakeEngine, *arguments: str, **flags: Any) -> int:
     return run_script(arguments, flags, engine)
 
 
+@pytest.mark.slow
 def test_run_prints_header_through_next_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(FakeEngine(output=["hello\n"]), "train.py", workers="3") == 0
 
@@ -48,6 +49,7 @@ def test_run_prints_header_through_next_command(capsys: pytest.CaptureFixture[st
     assert err == ""
 
 
+@pytest.mark.slow
 def test_torchrun_run_must_be_resumed_by_torchrun(workdir: Path) -> None:
     run(FakeEngine(), "train.py", quiet=True)
     (directory,) = (workdir / "runs").iterdir()
@@ -57,11 +59,13 @@ def test_torchrun_run_must_be_resumed_by_torchrun(workdir: Path) -> None:
     assert f"PACELINE_RESUME={directory.name} torchrun" in raised.value.fix
 
 
+@pytest.mark.slow
 def test_printed_plot_path_exists(workdir: Path) -> None:
     run(FakeEngine(), "train.py", quiet=True)
     assert (workdir / "runs/20260131-0901-train-sync/plots/loss.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_script_arguments_are_passed_unchanged() -> None:
     engine = FakeEngine()
     run(engine, "train.py", "--help", "--workers", "9", "--", "-x", quiet=True)
@@ -69,6 +73,7 @@ def test_script_arguments_are_passed_unchanged() -> None:
     assert (engine.jobs[0].name, engine.jobs[0].workers) == ("train", 2)
 
 
+@pytest.mark.slow
 def test_json_is_last_stdout_line_and_status_is_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(FakeEngine(output=["hello\n", "no end"]), "train.py", json=True) == 0
 
@@ -83,11 +88,13 @@ def test_json_is_last_stdout_line_and_status_is_on_stderr(capsys: pytest.Capture
     assert "done in" in err
 
 
+@pytest.mark.slow
 def test_quiet_prints_only_script_output(capsys: pytest.CaptureFixture[str]) -> None:
     run(FakeEngine(output=["hello\n"]), "train.py", quiet=True)
     assert capsys.readouterr() == ("hello\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("failure", "code", "status"),
@@ -113,6 +120,7 @@ def test_failure_gives_error_block_exit_code_and_json(
         assert f"\nerror: {failure.what}\n" in err
 
 
+@pytest.mark.slow
 def test_user_traceback_precedes_error_block(capsys: pytest.CaptureFixture[str]) -> None:
     traceback = 'Traceback (most recent call last):\n  File "train.py", line 3\nValueError: bad\n'
     failure = ScriptError("worker 1 raised ValueError: bad", why="w", fix="f", traceback=traceback)
@@ -233,6 +241,7 @@ def test_dry_run_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert answer["job"]["pace"] == "sync"
 
 
+@pytest.mark.slow
 def test_command_line_script_overrides_config_script(workdir: Path) -> None:
     (workdir / "a.toml").write_text("script = 'train.py'\nargs = ['--lr', '1']\nname = 'other'\nsteps = 5\n")
     (workdir / "new.py").touch()

@@ -70,6 +70,7 @@ def test_runs_show_gives_exit_code_of_failure(runs: Path, capsys: pytest.Capture
     assert "failed (exit code 1)" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_runs_show_gives_resume_command_for_failed_run(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = runs / "20260131-0901-other-sync"
     (directory / "config.toml").write_text('script = "other.py"\n')

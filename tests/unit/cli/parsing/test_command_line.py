@@ -19,6 +19,7 @@ options = st.sampled_from([["--json"], ["--workers", "4"], ["--workers=4"], ["--
 arguments = st.text().filter(lambda text: not text.startswith("--"))
 
 
+@pytest.mark.slow
 @given(before=st.lists(options), script=st.sampled_from(["a.py", "4", "-/x"[1:]]), after=st.lists(arguments))
 def test_script_is_first_non_option(before: list[list[str]], script: str, after: list[str]) -> None:
     paceline_args = [token for tokens in before for token in tokens]

@@ -93,6 +93,7 @@ def test_auto_takes_one_process_if_workers_gain_only_by_larger_batch(capsys: pyt
     ) in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_auto_keeps_other_user_options() -> None:
     job = FakeHost({1: 10, 2: 19}).run(workers="auto", pace="bounded:4", servers="1", clip="2.0")
     assert (job.workers, str(job.pace), job.servers, job.clip) == (2, "bounded:4", 1, 2.0)
@@ -111,6 +112,7 @@ def test_auto_workers_enables_adapt(monkeypatch: pytest.MonkeyPatch) -> None:
     assert machine.run("train.py", "--busy", workers="auto").adapt == "workers"
 
 
+@pytest.mark.slow
 def test_auto_uses_defaults_without_caching_on_busy_host(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +122,7 @@ def test_auto_uses_defaults_without_caching_on_busy_host(
     assert not Path("runs/plans").exists()
 
 
+@pytest.mark.slow
 def test_auto_starts_run_even_if_measurement_fails(capsys: pytest.CaptureFixture[str]) -> None:
     machine = FakeHost({1: 10, 2: 5})
     machine.steps = 2

@@ -49,6 +49,7 @@ def test_compare_trains_every_config_before_next_seed() -> None:
     assert all(job.clip == 1.0 for job in jobs)
 
 
+@pytest.mark.slow
 def test_compare_prints_row_per_pace_and_plots(capsys: pytest.CaptureFixture[str]) -> None:
     engine = SequentialEngine()
     assert run_compare(["train.py"], {}, engine) == 0
@@ -62,6 +63,7 @@ def test_compare_prints_row_per_pace_and_plots(capsys: pytest.CaptureFixture[str
     assert Path(plot).parent == Path("runs")
 
 
+@pytest.mark.slow
 def test_compare_recommends_nothing_after_background_load(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -97,6 +99,7 @@ def test_compare_shows_finished_runs_when_interrupted(
     assert "To include it:\n  paceline runs compare runs/20260131-0901-train-sync runs/20260131-0901-train-async" in err
 
 
+@pytest.mark.slow
 def test_compare_omits_diverged_pace(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_compare(["train.py"], {"json": True}, SequentialEngine(Diverged("training diverged at step 4"))) == 0
     out, err = capsys.readouterr()
@@ -104,6 +107,7 @@ def test_compare_omits_diverged_pace(capsys: pytest.CaptureFixture[str]) -> None
     assert "left out of the comparison: training diverged at step 4" in err
 
 
+@pytest.mark.slow
 def test_compare_tries_unsupported_pace_only_once(capsys: pytest.CaptureFixture[str]) -> None:
     engine = SequentialEngine(
         ConfigError("paceline.Embedding does not work with --pace local:16", refused_flag="--pace local:16")
@@ -132,6 +136,7 @@ def test_compare_rejects_bad_options_before_starting(line: str, fix: str, capsys
     assert not Path("runs").exists()
 
 
+@pytest.mark.slow
 def test_compare_needs_at_least_two_runs() -> None:
     run_compare(["train.py"], {"pace": "sync,async", "quiet": True}, SequentialEngine())
     with pytest.raises(UsageError, match="at least two runs"):

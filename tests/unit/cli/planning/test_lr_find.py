@@ -63,6 +63,7 @@ def make_engine(losses: Sequence[float]) -> Callable[..., None]:
     return engine
 
 
+@pytest.mark.slow
 def test_lr_find_stops_early_and_leaves_only_plot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -66,6 +66,7 @@ def test_plan_shows_command_for_best_config(capsys: pytest.CaptureFixture[str]) 
     assert not Path("runs").exists()
 
 
+@pytest.mark.slow
 def test_plan_command_keeps_user_options(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     engine = FakeEngine(speeds={1: 10, 2: 19})
     answer = plan_as_json(capsys, engine, "--pace", "9", clip="1.0", workers="7", epochs="3")
@@ -229,6 +230,7 @@ def test_plan_reports_script_that_does_not_train() -> None:
         run_plan(["train.py"], {}, FakeEngine(steps=2))
 
 
+@pytest.mark.slow
 def test_second_host_is_predicted_from_measured_network(capsys: pytest.CaptureFixture[str]) -> None:
     there = NetworkProbe(JOB_KEY_ENV)
     listener = Listener(there.link_settings, port=0, on_refused=lambda line: None)

@@ -58,6 +58,7 @@ def test_step_times_of_two_workers_are_recovered_from_means(write: Write) -> Non
     assert (run.step_trace.exchanging_s, run.step_trace.batch_size) == pytest.approx((0.01, 32))
 
 
+@pytest.mark.slow
 def test_simulate_extrapolates_if_measurements_are_reproduced(write: Write, capsys: pytest.CaptureFixture[str]) -> None:
     for workers in (1, 2):
         write(steps(workers))
@@ -77,6 +78,7 @@ def test_simulate_extrapolates_if_measurements_are_reproduced(write: Write, caps
         assert check["simulated_samples_per_s"] == pytest.approx(check["measured_samples_per_s"], rel=0.1)
 
 
+@pytest.mark.slow
 def test_simulate_defaults_to_latest_runs_of_script(write: Write, capsys: pytest.CaptureFixture[str]) -> None:
     write(steps(1))
     write(steps(2), seed=3)

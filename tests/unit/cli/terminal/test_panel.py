@@ -75,6 +75,7 @@ def test_terminal_shows_line_for_each_worker_and_run_eta() -> None:
     assert Terminal().lines() == PANEL
 
 
+@pytest.mark.slow
 def test_output_and_notices_scroll_above_panel_and_leave_no_trace_of_it() -> None:
     terminal, expected = Terminal(rows=12), []
     for number in range(20):

@@ -508,6 +508,7 @@ def test_resealed_checkpoint_is_accepted(store_with_two_steps: CheckpointStore) 
     assert store_with_two_steps.load().tensors == {"model": {"a": RawTensor("float32", (2,), memoryview(b"12345678"))}}
 
 
+@pytest.mark.slow
 @given(place=st.integers(0, 91), value=st.integers(0, 255))
 @settings(max_examples=75, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_resealed_corruption_is_rejected_or_loads_full_tensors(tmp_path: Path, place: int, value: int) -> None:
@@ -656,6 +657,7 @@ def record_syscalls() -> Iterator[Callable[[], SyscallRecorder]]:
         yield lambda: SyscallRecorder(patch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [OSError(5, "Input/output error"), KeyboardInterrupt()], ids=["EIO", "Ctrl-C"])
 @pytest.mark.parametrize("step", [3, 2])
 def test_failed_syscall_leaves_old_or_new_checkpoint_intact(

@@ -133,6 +133,7 @@ def test_sizes_settle_early_and_are_requested_once_per_period(period_steps: int,
     assert table.num_size_changes <= 2
 
 
+@pytest.mark.slow
 @given(st.integers(1, 4), st.integers(1, 9), st.integers(0, 200), st.booleans(), st.integers(1, 3), st.data())
 def test_each_sample_is_read_once_in_same_global_batch(
     workers: int, size: int, samples: int, drop_last: bool, batches: int, data: st.DataObject

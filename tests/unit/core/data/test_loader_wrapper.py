@@ -128,6 +128,7 @@ def test_epoch_has_each_sample_once(
             assert size - len(found) <= workers * (batch - 1)
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.sampled_from(["hash", "block"]), SIZES, BATCH, WORKERS, st.booleans())
 def test_hash_and_block_owners_are_stable_across_epochs(
@@ -174,6 +175,7 @@ def test_len_is_equal_on_all_workers_with_round_robin(size: int, batch: int, wor
     assert {len(loader) for loader in loaders} == {-(-len(source) // workers)} == {max(lengths)}
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.sampled_from(["hash", "random", "block"]), SIZES, BATCH, WORKERS, st.booleans(), st.booleans())
 def test_len_is_exact_when_samples_have_owners(
@@ -195,6 +197,7 @@ def test_len_before_training_is_equal_on_all_workers(assign: str, size: int, bat
         assert len(loader) == -(-len(source) // workers)
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.sampled_from(ASSIGN_MODES), SIZES, BATCH, WORKERS, st.booleans())
 def test_len_during_epoch_equals_batches_yielded(
@@ -660,6 +663,7 @@ def test_batch_sampler_can_be_changed_through_wrapper() -> None:
     assert (read_epoch(loader), len(loader)) == ([[0, 1, 2, 3, 4, 5]], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("assign", ["round_robin", "hash"])
 @pytest.mark.parametrize("persistent", [False, pytest.param(True, marks=pytest.mark.long)])
@@ -673,6 +677,7 @@ def test_num_workers_does_not_change_batches(assign: str, persistent: bool) -> N
     )
 
 
+@pytest.mark.slow
 def test_sample_counts_are_correct_with_prefetch() -> None:
     passes = EpochRecorder()
     loader = wrap(DataLoader(range(21), batch_size=4, num_workers=2), 1, 2, passes=passes)

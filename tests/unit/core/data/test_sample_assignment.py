@@ -23,6 +23,7 @@ def test_each_sample_has_one_valid_owner(assign: str, total: int, workers: int, 
     assert ((found >= 0) & (found < workers)).all()
 
 
+@pytest.mark.slow
 @given(st.sampled_from(ASSIGN_MODES), st.integers(1, 10**12), WORKERS, SEEDS, EPOCHS, st.data())
 def test_owner_is_independent_of_other_queried_samples(
     assign: str, total: int, workers: int, seed: int, epoch: int, data: st.DataObject

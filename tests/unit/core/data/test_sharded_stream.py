@@ -84,6 +84,7 @@ def test_replacement_gets_the_batches_of_the_undisturbed_worker(drop_last: bool)
         assert [*batches_of(loader, data_shard, log, skip)] == expected[skip:]
 
 
+@pytest.mark.slow
 def test_replacement_opens_only_unfinished_shards() -> None:
     stream, log, data_shard = Stream(ranges([10] * 100)), SharedLog(), DataShard(0, 1, "round_robin", 3)
     loader = DataLoader(stream, 10)

@@ -322,6 +322,7 @@ def test_long_resumed_run_matches_undisturbed_run(
     assert results[0] == results[1]
 
 
+@pytest.mark.slow
 def test_resume_reads_only_end_of_metrics(tmp_path: Path) -> None:
     def count_read_bytes() -> int:
         return int(Path("/proc/thread-self/io").read_text().split()[1])

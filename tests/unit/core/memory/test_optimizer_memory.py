@@ -205,6 +205,7 @@ def test_log_and_copies_exist_only_with_param_ranges() -> None:
     assert memory.update_log.last_appended_seq == 0
 
 
+@pytest.mark.slow
 @given(specs())
 def test_param_ranges_cover_all_values_once(spec: OptimizerSpec) -> None:
     for parts in (1, 2, 5):

@@ -26,6 +26,7 @@ def fd() -> Iterator[int]:
     os.close(made)
 
 
+@pytest.mark.slow
 def test_lock_excludes_threads(fd: int) -> None:
     memory = segment.attach(fd)
     threads = [threading.Thread(target=count_up, args=(memory, InterProcessLock(fd))) for _ in range(3)]
@@ -72,6 +73,7 @@ def pipe() -> Iterator[tuple[int, int]]:
         os.close(end)
 
 
+@pytest.mark.slow
 def test_lock_excludes_processes(fd: int, pipe: tuple[int, int]) -> None:
     children = [start_child(fd, pipe[1], "counts") for _ in range(2)]
     memory = segment.attach(fd)

@@ -28,6 +28,7 @@ def round_trip(value: Any) -> Any:
     return unpack(msgspec.json.decode(msgspec.json.encode(pack(value, tensors, "x"))), tensors)
 
 
+@pytest.mark.slow
 @given(values)
 def test_packed_values_round_trip(value: Any) -> None:
     found = round_trip(value)

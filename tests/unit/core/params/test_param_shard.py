@@ -47,6 +47,7 @@ def step_all(
 WEIGHTS = st.lists(st.one_of(st.integers(1, 1000).map(float), st.floats(1e-3, 1e3)), min_size=1, max_size=6)
 
 
+@pytest.mark.slow
 @given(WEIGHTS, st.integers(1, 9), st.integers(0, 2**30))
 def test_average_is_weighted_by_samples(weights: list[float], parts: int, seed: int) -> None:
     """SGD with a rate of 1 on zeros shows the averaged gradient: w = -g. The oracle is float64 arithmetic."""
@@ -280,6 +281,7 @@ def test_gradients_are_scaled_by_clip_coef(dtype: torch.dtype, factors: list[flo
         torch.testing.assert_close(values, expected.vectors[vector])
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.integers(1, 8), st.sampled_from([1.0, 2.0, 3.0, math.inf]), st.integers(0, 2**30))
 def test_partial_norms_sum_to_norm_of_average(parts: int, order: float, seed: int) -> None:
@@ -406,6 +408,7 @@ def test_gradients_of_different_slots_are_not_confused() -> None:
     assert job.values()[0].tolist() == [-(1 + 10 + 1 + 100 + 10 + 5.5 + 1)] * 200
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5), st.floats(0, 2), st.integers(0, 2**30))
 def test_stale_gradient_is_delay_compensated(parts: int, strength: float, seed: int) -> None:
     """Zheng et al. 2017: g + lambda g^2 (w - w_c), seen as -(w' - w) of SGD of rate 1. The gradient itself stays."""

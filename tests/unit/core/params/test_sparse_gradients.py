@@ -203,6 +203,7 @@ def test_embedding_bag_values_are_sent_once(count: int, row: int, seed: int, par
         assert torch.equal(read.expanded_values, gradient._values()[in_range])
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.integers(1, 4), st.integers(2, 40), st.integers(0, 2**30))
 def test_rows_with_shared_values_average_step_and_slice(workers: int, count: int, seed: int) -> None:

@@ -134,6 +134,7 @@ def test_merged_blocks_step_bitwise_identically(
         assert actual.get("step") == other.get("step") == (None if name == "sgd" else len(shares_of))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("parts", [1, 3])
 @pytest.mark.parametrize(("name", "raw"), KINDS)

@@ -74,6 +74,7 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path / "project")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["none", "edited", "deleted"])
 def test_new_process_reads_snapshot_like_original_python(change: str) -> None:
     project = Project(READS)
@@ -123,6 +124,7 @@ def test_file_written_by_run_is_read_from_disk(write: str) -> None:
     assert project.worker() == ("new\n", "")
 
 
+@pytest.mark.slow
 def test_module_generated_by_run_is_imported_from_disk() -> None:
     script = "import sys\nif sys.argv[1:]: open('made.py', 'w').write('print(22)')\nimport made"
     project = Project({"train.py": script, "made.py": "print(1)"})

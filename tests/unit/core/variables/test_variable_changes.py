@@ -243,6 +243,7 @@ def test_data_settings_and_batch_are_not_saved(tmp_path, monkeypatch):
     assert size_bytes < 100
 
 
+@pytest.mark.slow
 def test_capture_tolerates_large_tree_and_raising_value(tmp_path, monkeypatch):
     setup = "import weakref\ngrow = lambda depth: [grow(depth - 1) for _ in range(8)] if depth else Row(0)\n"
     setup += "tree, dead, steps = grow(5), weakref.proxy(Row(1)), 0"

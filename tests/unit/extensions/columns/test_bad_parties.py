@@ -98,6 +98,7 @@ def request_outputs(party: PartyTrainer, rows: list[int]) -> list[float]:
     return answer[1][0].flatten().tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("match", ["open", "psi"])
 def test_row_indices_do_not_reveal_key_positions(tmp_path: Path, match: str):
     if match == "psi":

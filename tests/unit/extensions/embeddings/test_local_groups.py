@@ -105,6 +105,7 @@ def test_grouped_tables_equal_separate_tables(change: str, kind: Any) -> None:
     assert grouped.result() == separate.result()
 
 
+@pytest.mark.slow
 def test_group_keeps_each_tables_admission_and_expiry() -> None:
     options = {"admit": 2, "expire": 3, "distinct_ids": 1000}
     grouped, separate = (Training(optim.Adam, is_grouped=is_grouped, **options) for is_grouped in (True, False))

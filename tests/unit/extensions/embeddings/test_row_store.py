@@ -221,6 +221,7 @@ def test_owners_are_balanced_and_need_no_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memory_bytes", [1, 2**40])
 def test_snapshots_equal_copies_at_step_boundaries(memory_bytes: int) -> None:
     store = OneTable(replace(SPEC, expire_steps=3), memory_bytes=memory_bytes)
@@ -299,6 +300,7 @@ def test_rows_expire_by_time_of_last_step(monkeypatch: pytest.MonkeyPatch) -> No
         assert decode_records(*snapshot_records(store.snapshot()))["ids"].tolist() == live
 
 
+@pytest.mark.slow
 def test_space_of_expired_rows_is_reused(tmp_path: Path) -> None:
     store, sizes = OneTable(replace(SPEC, expire_steps=3), tmp_path), []
     for number in range(1, 61):

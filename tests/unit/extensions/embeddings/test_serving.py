@@ -204,6 +204,7 @@ def test_jit_script_works_with_ignored_table(table: Any) -> None:
 
 
 # Dynamo hides this warning of its own, unless warnings are errors. It occurs once a layout has patched Module.__call__.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 def test_compile_works_unless_it_needs_one_graph(table: Any) -> None:
@@ -219,6 +220,7 @@ def test_compile_works_unless_it_needs_one_graph(table: Any) -> None:
         assert torch.equal(compiled(batch), model(batch))
 
 
+@pytest.mark.slow
 def test_opened_table_is_trained_only_as_copy(ssh_path: Path) -> None:
     table = train_click_model(paceline.Embedding(3, admit=2, expire=4))
     table.export(ssh_path)
@@ -316,6 +318,7 @@ def test_damaged_file_is_rejected(damage: Callable[[Any, Any], object], why: str
         paceline.Embedding.open(ssh_path)(IDS)
 
 
+@pytest.mark.slow
 def test_corrupted_bytes_raise_only_config_error(ssh_path: Path) -> None:
     train_click_model(paceline.Embedding(1, admit=2, padding_idx=0)).export(ssh_path)
     whole, random = ssh_path.read_bytes(), np.random.default_rng(0)

@@ -27,6 +27,7 @@ def export(tmp_path: Path) -> Path:
     return tmp_path / "model.safetensors"
 
 
+@pytest.mark.slow
 def test_training_from_export_equals_training_from_state_dict_without_counters(export: Path) -> None:
     expected, expected_optimizer = days.build("SGD", 2)
     saved = days.train(*days.build("SGD", 1), "1").state_dict()

@@ -33,6 +33,7 @@ class Scaled(nn.Linear):
         return super().forward(x) * self.scale * self.config.scale * SCALE * float(os.environ.get("SCALE", "1"))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("where", ["attribute", "config", "variable", "environment"])
 def test_layers_see_values_changed_by_script(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,6 +116,7 @@ def test_layers_use_tensors_assigned_by_script(edit: str) -> None:
     assert len(notices) == 1 + (edit in ("a new parameter", "pruned", "pruned for good"))  # the worker computes alone
 
 
+@pytest.mark.slow
 def test_buffer_requiring_grad_gets_gradient() -> None:
     def loop(model: Any) -> list[float]:
         scores, seen = torch.zeros(WIDTH, WIDTH, dtype=torch.float64, requires_grad=True), []
@@ -127,6 +129,7 @@ def test_buffer_requiring_grad_gets_gradient() -> None:
     assert compare_with_one_process(nn.Sequential(*(Masked() for _ in range(4))), loop)[0] < 1e-10
 
 
+@pytest.mark.slow
 def test_two_forwards_before_backward_may_read_different_values() -> None:
     def loop(model: Any) -> list[float]:
         optimizer, seen = torch.optim.SGD(model.parameters(), 0.1), []
@@ -185,6 +188,7 @@ class Deep(nn.Module):
         return Square.apply(x + kept if self.number == 3 else x)  # uses an output a second time
 
 
+@pytest.mark.slow
 def test_batch_with_different_control_flow_is_computed_once() -> None:
     model = Deep()
     difference, notices = compare_with_one_process(model, steps(batches(8, WIDTH, count=5), square_loss))
@@ -216,6 +220,7 @@ def test_layers_that_start_mixing_samples_get_unsplit_batch(monkeypatch: pytest.
     assert [line.rpartition(" · ")[2] for line in notices] == ["3 micro-batches", "the batch in one piece"]
 
 
+@pytest.mark.slow
 def test_randomly_dropped_layers_are_detected() -> None:
     class Dropping(nn.Module):
         def __init__(self) -> None:
@@ -238,6 +243,7 @@ def test_randomly_dropped_layers_are_detected() -> None:
     assert "stage 1: layers." in notice
 
 
+@pytest.mark.slow
 def test_compiled_layers_stay_in_worker() -> None:
     layers = [nn.Linear(WIDTH, WIDTH) for _ in range(3)]
     for layer in layers[1:]:

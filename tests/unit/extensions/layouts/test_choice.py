@@ -64,6 +64,7 @@ class OverTime(nn.Module):
         return output
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("layer", "shape"), [(TopOfBatch, (8,)), (BySize, (8,)), (SharedNoise, (8,)), (OverTime, (8, 5))]
@@ -87,6 +88,7 @@ class AuxLossLayer(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.slow
 def test_layers_with_side_effects_stay_in_worker() -> None:
     def loss(output: Tensor, x: Tensor) -> Tensor:
         total = output.square().mean() + torch.stack(LOSSES).sum()
@@ -100,6 +102,7 @@ def test_layers_with_side_effects_stay_in_worker() -> None:
     assert "worker: 3 to 5 " in notice
 
 
+@pytest.mark.slow
 def test_layer_using_python_random_is_rejected() -> None:
     class Dropped(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:
@@ -133,6 +136,7 @@ class Bert(nn.Module):
         return output
 
 
+@pytest.mark.slow
 def test_bert_layers_are_pipelined_as_units() -> None:
     difference, (notice,) = compare_with_one_process(
         nn.Sequential(*(Bert() for _ in range(4))), steps(batches(8, WIDTH), square_loss)
@@ -196,6 +200,7 @@ def test_autograd_grad_returns_requested_gradients() -> None:
     assert compare_with_one_process(pad_with_layers(), loop)[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # torch says so without a layout, too
 @pytest.mark.parametrize("reentrant", [True, False])
@@ -233,6 +238,7 @@ def test_checkpointed_layers_are_pipelined(where: str, reentrant: bool) -> None:
     assert "stage 1: layers." in notice
 
 
+@pytest.mark.slow
 def test_mixed_precision_may_toggle_between_batches() -> None:
     def loop(model: nn.Module) -> list[float]:
         model.float()
@@ -251,6 +257,7 @@ def test_mixed_precision_may_toggle_between_batches() -> None:
     assert len(notices) == 1
 
 
+@pytest.mark.slow
 def test_split_without_gain_is_reported() -> None:
     class Model(nn.Module):
         def __init__(self) -> None:

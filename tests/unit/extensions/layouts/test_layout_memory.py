@@ -107,6 +107,7 @@ def test_activations_match_real_batch_plus_stage_input() -> None:
     assert planned == autograd_saved_bytes(layers(), x, square) + x.nbytes
 
 
+@pytest.mark.slow
 def test_transformer_activations_include_loss() -> None:
     x = texts(64)[0]
     planned = sum(need.activations_bytes for need in estimate_needs(Text, x, text_loss))

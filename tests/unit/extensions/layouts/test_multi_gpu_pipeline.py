@@ -45,6 +45,7 @@ def test_transformer_trains_as_on_one_device(devices: Sequence[str]) -> None:
     assert {*places} == {*devices}
 
 
+@pytest.mark.slow
 def test_gradients_are_visible_to_script() -> None:
     """Accumulated, clipped, replaced, with frozen layers, as for layers in other processes."""
     torch.manual_seed(0)
@@ -100,6 +101,7 @@ class Masked(nn.Module):
         return x
 
 
+@pytest.mark.slow
 def test_model_that_follows_layer_devices_trains_correctly() -> None:
     def loop(model: Any) -> list[float]:
         x = torch.linspace(-1, 2, 30, dtype=torch.float64).view(6, 5).to(model.layers[0].weight.device)

@@ -50,6 +50,7 @@ def test_gradients_are_visible_to_script() -> None:
     assert compare_with_one_process(Text(), accumulate)[0] < 1e-10
 
 
+@pytest.mark.slow
 def test_attribute_changes_reach_stages() -> None:
     """A dropout of everything is no matter of chance."""
 
@@ -71,6 +72,7 @@ def test_attribute_changes_reach_stages() -> None:
     assert compare_with_one_process(model, loop)[0] < 1e-10
 
 
+@pytest.mark.slow
 def test_batch_norm_gets_unsplit_batch() -> None:
     model = nn.Sequential(nn.Linear(5, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 8), nn.BatchNorm1d(8))
     generator = torch.Generator().manual_seed(1)
@@ -80,6 +82,7 @@ def test_batch_norm_gets_unsplit_batch() -> None:
     assert notices[0].endswith("the batch in one piece")
 
 
+@pytest.mark.slow
 def test_changing_arguments_reach_stages() -> None:
     """A layer that gets a number with the first batch, and then a tensor; and one that returns a tuple."""
 
@@ -104,6 +107,7 @@ def test_changing_arguments_reach_stages() -> None:
     assert len(notices) == 2
 
 
+@pytest.mark.slow
 def test_each_epoch_may_run_in_own_thread() -> None:
     """The kernel can tie a process to the thread that has forked it."""
 
@@ -118,6 +122,7 @@ def test_each_epoch_may_run_in_own_thread() -> None:
     assert compare_with_one_process(nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 5)), loop)[0] < 1e-10
 
 
+@pytest.mark.slow
 def test_stage_may_have_no_parameters() -> None:
     batches = [torch.randn(size, 5).double() for size in (1, 4)]
     assert compare_with_one_process(nn.Sequential(nn.Linear(5, 5), nn.Tanh()), steps(batches, square_loss))[0] < 1e-10
@@ -153,6 +158,7 @@ class Counting(nn.Linear):
         return super().forward(x) / self.calls
 
 
+@pytest.mark.slow
 def test_call_counting_layers_get_unsplit_batch() -> None:
     batches = [torch.randn(8, 5).double() for _ in range(3)]
     difference, notices = compare_with_one_process(nn.Sequential(Counting(), Counting()), steps(batches, square_loss))
@@ -160,6 +166,7 @@ def test_call_counting_layers_get_unsplit_batch() -> None:
     assert notices[0].endswith("the batch in one piece")
 
 
+@pytest.mark.slow
 def test_layers_with_hooks_stay_in_worker() -> None:
     def loop(model: Any) -> list[float]:
         seen: list[float] = []
@@ -173,6 +180,7 @@ def test_layers_with_hooks_stay_in_worker() -> None:
     assert compare_with_one_process(nn.Sequential(*(nn.Linear(5, 5) for _ in range(5))), loop)[0] < 1e-10
 
 
+@pytest.mark.slow
 def test_hooks_added_later_are_called() -> None:
     """Then the worker computes these layers."""
 
@@ -195,6 +203,7 @@ def test_hooks_added_later_are_called() -> None:
     assert len(notices) == 1
 
 
+@pytest.mark.slow
 def test_autocast_is_applied_per_batch() -> None:
     """Backward passes have none."""
 
@@ -218,6 +227,7 @@ def test_autocast_is_applied_per_batch() -> None:
         assert torch.equal(plain_parameter.grad, other.grad)
 
 
+@pytest.mark.slow
 def test_time_first_layers_get_unsplit_batch() -> None:
     """Even if no word sees another one yet, as with weights that begin at zero."""
     layer = nn.TransformerEncoderLayer(WIDTH, 2, 16, dropout=0.0)
@@ -229,6 +239,7 @@ def test_time_first_layers_get_unsplit_batch() -> None:
     assert notices[0].endswith("the batch in one piece")
 
 
+@pytest.mark.slow
 def test_layer_error_is_raised_in_script() -> None:
     model = nn.Sequential(nn.Identity(), nn.Linear(5, 5), nn.Linear(5, 5), nn.Linear(5, 5))
     x = torch.randn(4, 5)
@@ -299,6 +310,7 @@ def test_model_without_layer_chain_is_rejected(
     assert caught.value.fix == fix
 
 
+@pytest.mark.slow
 def test_small_second_model_stays_in_worker() -> None:
     large, small = nn.Sequential(nn.Linear(9, 9), nn.Linear(9, 9)), nn.Linear(9, 1)
     x = torch.randn(4, 9)
@@ -310,6 +322,7 @@ def test_small_second_model_stays_in_worker() -> None:
     assert large[1].weight.grad is not None
 
 
+@pytest.mark.slow
 def test_double_backward_is_rejected() -> None:
     model = nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 5))
     x = torch.randn(4, 5, requires_grad=True)

@@ -122,6 +122,7 @@ def test_native_codec_matches_torch(name: str, count: int, seed: int) -> None:
 # --- feedback ---
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @given(count=COUNTS, seed=st.integers(0, 99), fates=st.lists(st.sampled_from(["counts", "twice", "void"]), min_size=1))
 @pytest.mark.parametrize("name", NAMES)

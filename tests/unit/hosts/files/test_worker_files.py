@@ -331,6 +331,7 @@ def test_saved_file_is_read_by_path_in_copy_of_worker_0(machines, tmp_path):
     assert machines.read(f"{tmp_path}/c/paceline/me@first/files{machines.first}/best.ckpt") == "weights"
 
 
+@pytest.mark.slow
 def test_many_saved_files_are_current_after_each_barrier(machines):
     names = [f"labels/{number}.txt" for number in range(40)]
     machines.start_run()

@@ -33,6 +33,7 @@ def describe(directory):
     }
 
 
+@pytest.mark.slow
 def test_copy_equals_original_and_each_content_travels_once(tmp_path):
     small = {f"small/{index}": b"%d" % (index % 1100) for index in range(1200)}
     contents = {"a/b/c": NOISE, "twin": NOISE, "empty": b"", os.fsdecode(b"\xff"): b"text " * 400_000, **small}

@@ -116,6 +116,7 @@ def test_sync_is_cheap_only_for_small_exchanges() -> None:
     assert [is_sync_cheap(cluster(size_bytes=size)) for size in (600_000, 91_000_000)] == [True, False]
 
 
+@pytest.mark.slow
 def test_machine_that_stays_slow_is_tried_ever_more_rarely() -> None:
     changes = follow(lambda now_s: cluster(steps_s=(3, 3, 9, 3)), 2 * HOUR_S)
     tries_s = [now_s for now_s, change in changes if change.wait_reasons == {"c": ""}]

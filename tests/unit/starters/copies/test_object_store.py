@@ -132,6 +132,7 @@ def fetch_step(address: str, runs: Path) -> int:
     return CheckpointStore(fetch_run(address, runs)[0]).load().step
 
 
+@pytest.mark.slow
 def test_fetched_run_equals_original_without_keys(address: str, run: Path, tmp_path: Path) -> None:
     writer, checkpoint = StoreWriter(address, run, PROGRAM), save(run, 5, BLOCK_BYTES + 1)
     writer.open()
@@ -154,6 +155,7 @@ def test_store_keeps_unchanged_blocks_and_deletes_old_ones(address: str, run: Pa
     assert [*writer.open().list_commits()] == [2]
 
 
+@pytest.mark.slow
 def test_frozen_base_is_not_uploaded_with_adapter(faulty: str, run: Path, tmp_path: Path) -> None:
     writer, base = StoreWriter(faulty, run, PROGRAM), random.randbytes(8 << 20)
     for step in (1, 2, 3, 4):  # a proxy has saved step 3, without the base
@@ -164,6 +166,7 @@ def test_frozen_base_is_not_uploaded_with_adapter(faulty: str, run: Path, tmp_pa
     assert read_files(fetch_run(faulty, tmp_path / "copy")[0]) == read_files(run)
 
 
+@pytest.mark.slow
 def test_stored_row_files_are_neither_read_nor_sent_again(address: str, run: Path, tmp_path: Path) -> None:
     writer, checkpoints = StoreWriter(address, run, PROGRAM), CheckpointStore(run, keep=1)
     rows = {"0": RawTensor("uint8", (BLOCK_BYTES + 1,), random.randbytes(BLOCK_BYTES + 1))}

@@ -323,6 +323,7 @@ def copy(directory: Path, *others: LocalRunPaths) -> list[str]:
     return notices
 
 
+@pytest.mark.slow
 def test_highest_step_of_latest_run_is_fetched_with_files(places: list[LocalRunPaths]) -> None:
     run(places[0], 99, name="20260130-0900-train-sync", run_id="older")
     run(places[1], 10)
@@ -427,6 +428,7 @@ def test_copy_without_needed_file_changes_nothing(places: list[LocalRunPaths], l
     assert file_contents(directory) == before
 
 
+@pytest.mark.slow
 def test_link_works_after_either_side_has_refused_copy(places: list[LocalRunPaths]) -> None:
     directory, source = run(places[0], 10), run(places[1], 20)
     (source / "sums").write_bytes(bytes(30 * FRAGMENT_BYTES))
@@ -455,6 +457,7 @@ def test_frozen_base_that_node_has_is_not_fetched(places: list[LocalRunPaths], m
     assert len(msgspec.msgpack.encode(sent)) < 20_000
 
 
+@pytest.mark.slow
 def test_frozen_base_outlasts_checkpoint_without_it(
     places: list[LocalRunPaths], monkeypatch: pytest.MonkeyPatch
 ) -> None:

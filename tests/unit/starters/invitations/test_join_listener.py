@@ -71,6 +71,7 @@ def inviter(tmp_path, capsys, monkeypatch):
         yield Inviter(tmp_path, opened, capsys, monkeypatch)
 
 
+@pytest.mark.slow
 def test_invitation_buys_one_machine_a_key_until_that_is_revoked(inviter):
     invitation = inviter.invite()
     laptop = inviter.client_on("laptop", invitation)

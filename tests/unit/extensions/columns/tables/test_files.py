@@ -111,6 +111,7 @@ def test_read_table_is_independent_of_text_format(tmp_path: Path, data: str | by
     assert_weather_table(paceline.read_table(write_file(tmp_path, data)))
 
 
+@pytest.mark.slow
 def test_ambiguous_encoding_warning_lists_candidates(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match=r"weather.csv is read as cp1252 \('Zoë'\), cp1257 \('Zoė'\)") as caught:
         assert_weather_table(paceline.read_table(write_file(tmp_path, WEATHER.encode("cp1252"))))
@@ -123,6 +124,7 @@ def test_ambiguous_encoding_warning_shows_a_word_that_differs(tmp_path: Path) ->
         paceline.read_table(write_file(tmp_path, "city,n\nPécs,1\nGyőr,2\n".encode("cp1250")))
 
 
+@pytest.mark.slow
 def test_sqlite_is_read_and_needs_table_if_ambiguous(tmp_path: Path) -> None:
     path = tmp_path / "weather.db"
     with closing(sqlite3.connect(path)) as database:
@@ -138,6 +140,7 @@ def test_sqlite_is_read_and_needs_table_if_ambiguous(tmp_path: Path) -> None:
     assert_weather_table(paceline.read_table(path, table="hours"))
 
 
+@pytest.mark.slow
 def test_reads_parquet(tmp_path: Path) -> None:
     duckdb = pytest.importorskip("duckdb", reason="reads Parquet; pip install 'paceline[columns]'")
     path = tmp_path / "weather[1].parquet"
@@ -335,6 +338,7 @@ def test_non_numeric_cell_error_gives_location(tmp_path: Path) -> None:
         table.numbers("temp")
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(st.none(), st.floats(allow_nan=False, allow_infinity=False)), min_size=1, max_size=20))
 def test_floats_round_trip_exactly(tmp_path_factory: pytest.TempPathFactory, values: list[float | None]) -> None:
     text = "".join(f"{row},{'' if value is None else repr(value)}\n" for row, value in enumerate(values))

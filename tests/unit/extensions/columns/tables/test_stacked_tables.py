@@ -26,6 +26,7 @@ def read(tmp_path):
     return read
 
 
+@pytest.mark.slow
 @each_table
 @pytest.mark.parametrize(
     ("first", "second"),
@@ -49,6 +50,7 @@ def test_header_in_another_order_is_named(read) -> None:
     assert "line 8 of table.csv has the header's names in another order" in warning
 
 
+@pytest.mark.slow
 @each_table
 @pytest.mark.parametrize(
     "notes",

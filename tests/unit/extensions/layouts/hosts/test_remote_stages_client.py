@@ -117,6 +117,7 @@ def test_script_writes_reach_remote_stages(batches: Iterator[torch.Tensor]) -> N
     there.close()
 
 
+@pytest.mark.slow
 def test_remote_gradients_need_full_backward(batches: Iterator[torch.Tensor]) -> None:
     """With a penalty on all parameters, and with gradients that the script sets itself."""
     plain, model = build(), build()
@@ -137,6 +138,7 @@ def test_remote_gradients_need_full_backward(batches: Iterator[torch.Tensor]) ->
     there.close()
 
 
+@pytest.mark.slow
 def test_reassigning_remote_buffer_is_rejected(batches: Iterator[torch.Tensor]) -> None:
     (plain, _), (model, _) = build(), build()
     there = ThreadStages([build()])
@@ -151,6 +153,7 @@ def test_reassigning_remote_buffer_is_rejected(batches: Iterator[torch.Tensor]) 
     there.close()
 
 
+@pytest.mark.slow
 def test_lost_stage_ends_worker_with_message(batches: Iterator[torch.Tensor]) -> None:
     model, optimizer = build()
     there = ThreadStages([build()])
@@ -161,6 +164,7 @@ def test_lost_stage_ends_worker_with_message(batches: Iterator[torch.Tensor]) ->
         model(next(batches))
 
 
+@pytest.mark.slow
 def test_run_may_start_with_evaluation(batches: Iterator[torch.Tensor]) -> None:
     plain, model = build(), build()
     there = ThreadStages([build()])
@@ -201,6 +205,7 @@ WRITES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_trained", [True, False])
 def test_writes_through_data_and_views_arrive(is_trained: bool, batches: Iterator[torch.Tensor]) -> None:
     plain, model, other = build(), build(), build()
@@ -220,6 +225,7 @@ def test_writes_through_data_and_views_arrive(is_trained: bool, batches: Iterato
             weight.detach().numpy()[0] = 1
 
 
+@pytest.mark.slow
 def test_kept_views_follow_parameter_but_not_next_gradient(batches: Iterator[torch.Tensor]) -> None:
     def train(model: Model, optimizer: torch.optim.Optimizer, stages: ThreadStages | None) -> list:
         step(model, optimizer, x, stages)
@@ -241,6 +247,7 @@ def test_kept_views_follow_parameter_but_not_next_gradient(batches: Iterator[tor
         torch.testing.assert_close(train(*model, there), train(*build(), None))
 
 
+@pytest.mark.slow
 def test_start_sends_only_tensors_that_differ(batches: Iterator[torch.Tensor]) -> None:
     (plain, _), (model, _), other = build(), build(), build()
     other[0].layers[3].linear.weight.data[0, 0] += 1
