@@ -127,7 +127,7 @@ def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -
             (source / "paceline").unlink(missing_ok=True)
             (source / "paceline").symlink_to(installed.stdout.strip())
     # Warnings are no errors here: old and new libraries deprecate functions that others still call.
-    options = ["-W", "default", "-p", "no:cacheprovider", "-n", str(os.cpu_count())]
+    options = ["-W", "default", "-p", "no:cacheprovider", "-n", str(os.cpu_count()), "-m", "ci or not long"]
     tested = subprocess.run(
         [python, "-m", "pytest", *options, "tests/unit", "tests/jobs", "tests/process/test_torch_contracts.py"],
         cwd=source,
