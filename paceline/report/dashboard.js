@@ -276,7 +276,7 @@ function drawTable() {
     const latestLoss = (loss ?? run.measured["loss after each epoch"])?.mean.at(-1);
     const cells = [
       run.info?.pace ?? "–", formatNumber(run.info?.workers), formatNumber(run.steps), formatNumber(summary ? summary.loss : latestLoss),
-      formatNumber(summary?.samples_per_s ?? samples?.total / duration_s?.total), formatTime(summary?.seconds ?? total(duration_s)),
+      formatNumber((summary?.samples_per_s ?? samples?.total / duration_s?.total) || undefined), formatTime(summary?.seconds ?? total(duration_s)),
       timeShare(run, "network"), timeShare(run, "waiting"), formatBytes(summary?.bytes_sent ?? total(bytes_sent)),
     ];
     return element("tr", {}, element("td", {}, element("span", { style: `color: ${runColor(index)}` }, "● "), run.name),

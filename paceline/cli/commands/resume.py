@@ -90,7 +90,9 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
     checkpoint = _load_checkpoint(run_files)
     if show.dry_run:
         return dry_run(job, program, settings, show)
-    return train_from_checkpoint(job, program, show, engine, checkpoint, is_done=run_files.status == "done")
+    has_same_limits = all(getattr(job, name) == run_files.read_setting(name) for name in ("epochs", "steps"))
+    is_done = run_files.status == "done" and has_same_limits
+    return train_from_checkpoint(job, program, show, engine, checkpoint, is_done=is_done)
 
 
 def _fetch_newest_checkpoint(run_files: RunDirectoryContents, job: Job) -> RunDirectoryContents:
