@@ -30,14 +30,21 @@ def follow_running_packages() -> list[str]:
         is_main = frame.f_globals.get("__name__") == "__main__"
         if is_user_code(code) or not (is_main or innermost_loop_head(code, frame.f_lasti) is not None):
             continue
-        if not follow_package(frame) and is_main:
+        if not _follow_package(frame) and is_main:
             add_user_code([code.co_filename])
         if not (is_followed(frame) or innermost_loop_head(code, frame.f_lasti) is None):
             unfollowed.append(f"the loop in {frame.f_globals.get('__name__')}.{code.co_qualname}")
     return unfollowed
 
 
-def follow_package(frame: FrameType) -> bool:
+def follow_generator(frame: FrameType) -> bool:
+    """Follows a generator's package, or only its file if the package has an adapter. Returns False if it cannot."""
+    if not _follow_package(frame) and str(frame.f_globals.get("__name__")).partition(".")[0] in ADAPTED_PACKAGES:
+        add_user_code([frame.f_code.co_filename])
+    return is_followed(frame)
+
+
+def _follow_package(frame: FrameType) -> bool:
     """Makes the frame's package count as the user's code. Returns False for one that is never followed."""
     package = str(frame.f_globals.get("__package__") or "").partition(".")[0]
     if (package or str(frame.f_globals.get("__name__"))) in _NEVER_FOLLOWED:

@@ -162,7 +162,7 @@ def find_reachable_reads() -> Iterator[str]:
 
 
 def _find_overrides(base: type, method: str) -> Iterator[CodeType]:
-    for subclass in type.__subclasses__(base):
+    for subclass in base.__subclasses__():
         if inspect.isfunction(function := inspect.unwrap(getattr(subclass, method))):
             yield function.__code__
         yield from _find_overrides(subclass, method)

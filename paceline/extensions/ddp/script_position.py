@@ -27,7 +27,7 @@ from paceline.core.interpreter.stack_frames import (
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.object_attributes import can_capture_attributes, state_attributes
-from paceline.extensions.ddp.followed_packages import follow_package, follow_running_packages, is_followed
+from paceline.extensions.ddp.followed_packages import follow_generator, follow_running_packages, is_followed
 from paceline.extensions.ddp.loader_positions import TrackedBatches
 
 # Iterators that have no position of their own, or whose position can be set to any number.
@@ -57,7 +57,7 @@ def find_script_position(*, follows_all_generators: bool) -> ScriptPosition:
     while True:
         position = _find_position_in_followed_code(ScriptPosition(follows_all_generators))
         frames = [each.gi_frame for each in position.library_generators if each.gi_frame and _wraps_loader(each)]
-        if not (follows_all_generators and any(follow_package(frame) and is_followed(frame) for frame in frames)):
+        if not (follows_all_generators and any(map(follow_generator, frames))):
             return position
 
 
