@@ -162,7 +162,8 @@ def find_reachable_reads() -> Iterator[str]:
 
 
 def _find_overrides(base: type, method: str) -> Iterator[CodeType]:
-    for subclass in base.__subclasses__():
+    subclasses: list[type] = base.__subclasses__()
+    for subclass in subclasses:
         if inspect.isfunction(function := inspect.unwrap(getattr(subclass, method))):
             yield function.__code__
         yield from _find_overrides(subclass, method)

@@ -296,3 +296,18 @@ finish(seen)
     ended = stop_and_resume(runner, script)
     assert results(ended) == [[38.0, [*range(19)] * 2]]
     assert "warning:" not in ended.err
+
+
+def test_wrapped_optimizer_that_repeats_closure_gets_warning(runner: Runner) -> None:
+    script = """
+class Twice(torch.optim.SGD):
+    def step(self, closure=None):
+        super().step(closure)
+        super().step(closure)
+
+optimizer = Twice(module.parameters(), lr=1.0)
+train_step()
+optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
+"""
+    ended = runner.run(SETUP + script, "--workers", "1")
+    assert (ended.code, ended.err.count("Twice calls its closure several times")) == (0, 1), ended.err
