@@ -33,11 +33,11 @@ _FindDisabledLines = Callable[[CodeType, Mapping[str, Any]], Collection[int]]
 def find_reachable_code(skipped: Collection[CodeType]) -> dict[CodeType, set[int]]:
     """Returns the offsets of the instructions that can run. Does not enter the ``skipped`` functions, nor a branch
     whose flag is off and is assigned by no reachable code."""
-    all_branches = _Search(skipped, lambda *_: ())
-    return _Search(skipped, partial(_find_disabled_lines, all_branches.assigned_names)).offsets_by_code
+    all_branches = _CodeSearch(skipped, lambda *_: ())
+    return _CodeSearch(skipped, partial(_find_disabled_lines, all_branches.assigned_names)).offsets_by_code
 
 
-class _Search:
+class _CodeSearch:
     def __init__(self, skipped: Collection[CodeType], find_disabled_lines: _FindDisabledLines) -> None:
         self._skipped = skipped
         self._find_disabled_lines = find_disabled_lines

@@ -26,18 +26,18 @@ class ClosureUse(Enum):
     UNKNOWN = "cannot take a trial step without its closure"
 
 
-class _RepeatedCallError(Exception):
+class _ClosureCalledTwiceError(Exception):
     pass
 
 
 def detect_closure_use(optimizer: optim.Optimizer) -> ClosureUse:
-    """Leaves the optimizer unchanged."""
+    """Compares ``step(closure)`` with ``closure(); step()`` on clones, so the optimizer stays unchanged."""
     if not optimizers.needs_unsharded_step(type(optimizer)):
         return ClosureUse.ONCE
     try:
         with step_collectives.refuse_in_trial(type(optimizer).__name__), torch.compiler.set_stance("force_eager"):
             is_same = torch.equal(*(_run_trial(optimizer, passes_closure=each) for each in (True, False)))
-    except _RepeatedCallError:
+    except _ClosureCalledTwiceError:
         return ClosureUse.REPEATED
     except Exception:  # noqa: BLE001  the user's class may raise anything
         return ClosureUse.UNKNOWN
@@ -77,7 +77,7 @@ def _run_trial(optimizer: optim.Optimizer, *, passes_closure: bool) -> Tensor:
 
     def closure(losses: list[Tensor]) -> Tensor:
         if losses:
-            raise _RepeatedCallError
+            raise _ClosureCalledTwiceError
         losses.append(compute_trial_gradients(clone))
         return losses[0]
 

@@ -14,7 +14,7 @@ def hash_text(text: str) -> str:
 
 
 def matches_stored_text(text: str, stored: str) -> bool:
-    """``stored``: a result of ``hash_text``, which had a salt in version 0.6, or the string itself, as in 0.5."""
+    """Also accepts what earlier versions stored: a salted hash (0.6), or the string itself (0.5)."""
     salt = stored.removeprefix(_PREFIX).partition(":")[0]
     return stored in (text, _hash_with_salt(text, salt))
 

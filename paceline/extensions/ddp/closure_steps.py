@@ -24,7 +24,7 @@ def find_closure(optimizer: optim.Optimizer, args: tuple[Any, ...], kwargs: dict
 
 def redirect_to_wrapped_step(optimizer: optim.Optimizer, closure: Callable[[], Any]) -> StepArguments:
     """Returns arguments with which the running, original ``step`` calls the wrapped one. A hook cannot cancel a step,
-    so that one updates a small clone."""
+    so the original ``step`` gets a small clone to update."""
     clone = make_small_clone(optimizer)
     if needs_unsharded_step(type(optimizer)):  # as in its trial. torch's classes skip a parameter without a gradient
         compute_trial_gradients(clone)

@@ -144,8 +144,8 @@ def _line_reads_gradient(file: str, line: int) -> bool:
 
 
 def find_reachable_reads() -> Iterator[str]:
-    """Yields the file and line of each read of ``.grad`` in the user's code that can still run. An optimizer's ``step``
-    sees averaged gradients anyway, and an autograd function's ``backward`` runs before DDP averages."""
+    """Yields the file and line of each read of ``.grad`` in the user's code that can still run. Skips an optimizer's
+    ``step``, which gets averaged gradients anyway, and an autograd function's ``backward``, which never does."""
     sources = ("".join(linecache.getlines(each["__file__"])) for each in list_user_globals())
     if not any(map(_MENTION_PATTERN.search, sources)):
         return

@@ -17,7 +17,7 @@ from paceline.core.variables.value_nodes import DescribedValue, ValueNode, Varia
 from paceline.core.variables.variable_changes import VariablesView, diff_variables, is_timestamp
 from paceline.core.variables.variable_uses import parse_user_sources
 from paceline.extensions.ddp.metric_states import is_small_tensor
-from paceline.extensions.ddp.variable_owners import accumulates, is_library_state, parent_objects, parent_types
+from paceline.extensions.ddp.variable_owners import is_kept_across_steps, is_library_state, parent_objects, parent_types
 from paceline.extensions.ddp.watched_values import BATCH_NORM_BUFFERS, MAX_FULLY_READ_NUMEL, WatchedValues
 
 _WEIGHT_INDEPENDENT_KINDS = (value_nodes.IGNORED, value_nodes.RNG, value_nodes.COUNTING_ITERATOR)
@@ -106,7 +106,7 @@ def _is_counter(old: DescribedValue, new: DescribedValue, num_steps: int) -> boo
 
 def _is_script_state(path: VariablePath, view: VariablesView, metrics: Sequence[nn.Module]) -> bool:
     bases = (base for kind in parent_types(path, view) for base in kind.__mro__)
-    if is_library_state(path, bases) or not accumulates(path, view):
+    if is_library_state(path, bases) or not is_kept_across_steps(path, view):
         return False
     owner = next(reversed(parent_objects(path, view)), None)
     value = vars(owner).get(str(path[-1]), ()) if any(owner is metric for metric in metrics) else ()

@@ -43,7 +43,7 @@ def is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
     return is_own or is_in_library_object or is_captured_library(str(path[0]))
 
 
-def accumulates(path: VariablePath, view: VariablesView) -> bool:
+def is_kept_across_steps(path: VariablePath, view: VariablesView) -> bool:
     """False for a variable that is overwritten in every step, such as the batch or the loss."""
     scope = view.scopes[str(path[0])]
     if scope.frame is None:

@@ -24,7 +24,7 @@ from paceline.core.variables.value_nodes import DescribedValue, ValueNode, Varia
 from paceline.core.variables.value_restorer import get_children
 from paceline.core.variables.variable_changes import VariablesView
 from paceline.extensions.ddp.script_position import ScriptPosition
-from paceline.extensions.ddp.variable_owners import accumulates, is_library_state
+from paceline.extensions.ddp.variable_owners import is_kept_across_steps, is_library_state
 
 MAX_FULLY_READ_NUMEL = 2048
 BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
@@ -82,7 +82,7 @@ class WatchedValues:
         for path, value in view.describe_live_variables().items():
             is_holder = type(value) is ValueNode and value.kind != value_nodes.TENSOR
             is_own = is_library_state(path, ()) and not is_captured_library(path[0])
-            if not is_own and accumulates((*path, "") if is_holder else path, view):
+            if not is_own and is_kept_across_steps((*path, "") if is_holder else path, view):
                 visit(path, get_initial(path), value, None)
         # The items of lists come last, since a list of losses would leave no room for counters.
         others = sorted(changed + counters, key=lambda path: type(path[-1]) is not str)[:_MAX_OTHER_VALUES]

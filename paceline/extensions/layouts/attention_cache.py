@@ -43,7 +43,7 @@ def call_without_default_cache(
         return call()
     caching = [module for module in find_transformers(model) if getattr(module.config, "use_cache", False)]
     defer_cache = partial(_defer_cache, [module.config for module in caching])
-    with _default_use_cache([module.config for module in caching], False), ExitStack() as hooks:
+    with _override_use_cache([module.config for module in caching], False), ExitStack() as hooks:
         for module in caching:
             hooks.enter_context(module.register_forward_hook(defer_cache, with_kwargs=True))
         output = call()
@@ -68,7 +68,7 @@ def needs_cache(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
 
 
 @contextmanager
-def _default_use_cache(configs: Sequence[Any], value: bool) -> Iterator[None]:
+def _override_use_cache(configs: Sequence[Any], value: bool) -> Iterator[None]:
     with ExitStack() as stack:
         for config in configs:
             stack.callback(setattr, config, "use_cache", config.use_cache)
@@ -84,7 +84,12 @@ def _defer_cache(configs: Sequence[Any], module: nn.Module, args: Any, kwargs: d
     autocast = torch.autocast("cpu", torch.get_autocast_dtype("cpu"), torch.is_autocast_enabled("cpu"))
 
     def repeat_call() -> Any:
-        with _default_use_cache(configs, True), torch.set_grad_enabled(is_grad_enabled), autocast, ExitStack() as stack:
+        with (
+            _override_use_cache(configs, True),
+            torch.set_grad_enabled(is_grad_enabled),
+            autocast,
+            ExitStack() as stack,
+        ):
             stack.callback(_is_filling_cache.reset, _is_filling_cache.set(True))
             return getattr(module(*args, **kwargs), name)
 

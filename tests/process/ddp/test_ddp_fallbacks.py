@@ -242,7 +242,7 @@ LOOPS_WITH_WRAPPER = {
 
 
 def install_loader_wrappers(runner: Runner, loop: str) -> tuple[str, str]:
-    """Returns the script and a directory for PYTHONPATH. The script's last result counts the steps of its process."""
+    """Returns the script and a directory for PYTHONPATH. The script reports how many steps it has not skipped."""
     (package := runner.cwd / "site-packages" / "wrappers").mkdir(parents=True)
     (package / "__init__.py").write_text(LOADER_WRAPPERS)
     script = f"""{SETUP}

@@ -28,8 +28,8 @@ _CELL_PATTERN = re.compile(
 
 
 def remove_strays_from_xml(xml: bytes, where: str) -> tuple[bytes, list[str]]:
-    """Returns an .xlsx sheet without stray cells if these make it large, and their names. Raises ConfigError if it
-    stays too large. ``where`` names the sheet."""
+    """Removes stray cells from a sheet with many empty cells. Returns the XML and the removed cells, such as "Z9000".
+    Raises ConfigError if the sheet is still too large. ``where`` names the sheet in that error."""
     places = (
         (int(cell[2]) - 1, parse_column_letters(cell[1].decode()), *cell.span()) for cell in _CELL_PATTERN.finditer(xml)
     )

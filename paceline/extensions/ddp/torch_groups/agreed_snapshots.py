@@ -77,7 +77,7 @@ class AgreedSnapshotter(ScriptSnapshotter):
         return ShardedValueCapture(trained, ignored_ids | saved_apart)
 
     def _select_watched_values(self, view: VariablesView) -> None:
-        """Watches nothing: all ranks restart together, from a step that has a snapshot."""
+        """Records no checksums: all ranks restart from a snapshot, so no step is replayed with newer weights."""
 
     def _scopes(self) -> dict[str, VariableScope]:
         return super()._scopes() | {"(optimizers)": VariableScope(dict(self._attributes_by_name))}
