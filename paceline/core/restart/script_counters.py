@@ -41,14 +41,10 @@ class CounterRecord(msgspec.Struct, array_like=True):
     scheduler_progress: list[SchedulerProgress | None] = []
 
 
-# Made at import: msgspec 0.22 can crash if two threads decode a type for the first time together.
-_decoder = msgspec.msgpack.Decoder(CounterRecord)
-
-
 def epochs_finished_at_last_batch(run_state: RunState, worker: int) -> int:
     """Returns how many epochs the run had finished when ``worker`` got its last batch; -1 if it has had no batch."""
     encoded = run_state.worker_records.read(worker)
-    return _decoder.decode(encoded).num_finished_epochs if encoded else -1
+    return msgspec.msgpack.decode(encoded, type=CounterRecord).num_finished_epochs if encoded else -1
 
 
 class ScriptCounters:
@@ -72,7 +68,7 @@ class ScriptCounters:
             not fast_forward.has_joined and not fast_forward.is_added_worker and fast_forward.resume_checkpoint is None
         )
         if is_replacement and (encoded := context.run_state.worker_records.read(context.rank)):
-            self._replaced_process_record = _decoder.decode(encoded)
+            self._replaced_process_record = msgspec.msgpack.decode(encoded, type=CounterRecord)
             fast_forward.last_started_epoch_id = self._replaced_process_record.data_position[0]
         self._fast_forward = fast_forward
         # Without a real batch, a replacement restores its record again, perhaps after it has ended that record's epoch.
@@ -144,7 +140,7 @@ class ScriptCounters:
         counts all batches as trained on, including one at which the script has left with ``break``."""
         records = self._context.run_state.worker_records
         if self._progress.num_worker_steps == self._num_steps_at_record:
-            record = _decoder.decode(records.read(self._context.rank))
+            record = msgspec.msgpack.decode(records.read(self._context.rank), type=CounterRecord)
             if loader_from_epoch_id(record.data_position[0]) == loader:
                 record.num_leased_batches = 0
                 records.write(self._context.rank, msgspec.msgpack.encode(record))
@@ -254,7 +250,7 @@ class ScriptCounters:
     def _read_all_records(self) -> list[CounterRecord]:
         run_state = self._context.run_state
         encoded = filter(None, map(run_state.worker_records.read, range(run_state.rank_limit)))
-        return [_decoder.decode(record) for record in encoded]
+        return [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
 
     def _seek_schedulers(
         self, records: Sequence[CounterRecord], *, is_from_snapshot: bool = False, has_old_rate: bool = False
