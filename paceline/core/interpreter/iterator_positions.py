@@ -121,6 +121,10 @@ def rewind_iterator(counter: Any, target: int) -> None:
             fields[2] += count
 
 
+def islice_stop(counter: itertools.islice[Any]) -> int | None:
+    return None if (fields := _islice_fields(counter)) is None else int(fields[_ISLICE_STOP])
+
+
 def _islice_fields(counter: Any) -> ctypes.Array[ctypes.c_ssize_t] | None:
     """Returns the C fields of an ``islice``; None if it is exhausted, skips items, or has an unexpected layout."""
     if counter.__sizeof__() != object.__basicsize__ + 5 * ctypes.sizeof(ctypes.c_ssize_t):

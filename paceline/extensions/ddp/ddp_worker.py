@@ -107,7 +107,7 @@ class DdpWorker(Worker):
             runtime.show_notice,
         )
         self._snapshotter.closure_results.append(self.closure_result)
-        self._snapshotter.follows_all_generators = not self.log.began_before_0_7
+        self._snapshotter.began_before_0_7 = self.log.began_before_0_7
         self._snapshotter.is_trusted = not self.log.replays_all_steps
         self._peer_copier = PeerCopier(runtime, self._snapshotter)
         self._weight_edits = WeightEditTracker(self.dist_optimizers, self.job.pace, self._report_lost_edit)

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from paceline.core.interpreter.iterator_positions import (
     COUNTING_ITERATOR_TYPES,
     RANGE_ITERATOR,
+    islice_stop,
     iterator_position,
     nested_iterators,
 )
@@ -41,11 +42,12 @@ class ScriptPosition:
     """Where a script is during a step. A replay can skip between two positions with the same ``signature``. Holds
     references to the script's values, which keeps them alive."""
 
-    follows_all_generators: bool = True  # False in a run that 0.6.0 or earlier has begun, whose snapshots lack some
+    began_before_0_7: bool = False  # such a run's signatures lack some generators, and the ends of some iterators
     scopes: dict[str, VariableScope] = field(default_factory=dict)
     signature: list[Any] = field(default_factory=list)
     loop_counters: list[int] = field(default_factory=list)
     iterator_objects: list[Any] = field(default_factory=list)  # iterators that keep their position in attributes
+    held_iterators: list[Any] = field(default_factory=list)  # of variables and their attributes; in the signature
     immovable_iterators: list[str] = field(default_factory=list)
     library_generators: list[GeneratorType[Any, Any, Any]] = field(default_factory=list)  # not followed
 
@@ -53,11 +55,11 @@ class ScriptPosition:
         return any(scope.frame is generator.gi_frame for scope in self.scopes.values())
 
 
-def find_script_position(*, follows_all_generators: bool) -> ScriptPosition:
+def find_script_position(*, began_before_0_7: bool) -> ScriptPosition:
     while True:
-        position = _find_position_in_followed_code(ScriptPosition(follows_all_generators))
+        position = _find_position_in_followed_code(ScriptPosition(began_before_0_7))
         frames = [each.gi_frame for each in position.library_generators if each.gi_frame and _wraps_loader(each)]
-        if not (follows_all_generators and any(map(follow_generator, frames))):
+        if began_before_0_7 or not any(map(follow_generator, frames)):
             return position
 
 
@@ -98,8 +100,12 @@ def _find_position_in_followed_code(position: ScriptPosition) -> ScriptPosition:
                 position.immovable_iterators.append("each loop, in this version of Python")
             for iterator in loop_iterators(scope.frame):
                 _add_iterator(position, iterator)
-        for generator in _generators_in(scope):
-            _add_generator(position, generator)
+        for value in _variables_and_attributes(scope):
+            if type(value) is GeneratorType:
+                _add_generator(position, value)
+            elif type(value) in COUNTING_ITERATOR_TYPES and not position.began_before_0_7:
+                position.held_iterators.append(value)
+                position.signature += filter(None, [_remaining_items(value)])
     return position
 
 
@@ -110,13 +116,11 @@ def _add_frame(position: ScriptPosition, frame: FrameType) -> None:
     position.scopes[name] = VariableScope(None, frame)
 
 
-def _generators_in(scope: VariableScope) -> Iterator[GeneratorType[Any, Any, Any]]:
+def _variables_and_attributes(scope: VariableScope) -> Iterator[Any]:
     for value in scope.read_variables().values():
         kind: type = type(value)
         is_holder = not issubclass(kind, type) and can_capture_attributes(kind)
-        for each in (value, *((state_attributes(value) or {}).values() if is_holder else ())):
-            if type(each) is GeneratorType:
-                yield each
+        yield from (value, *((state_attributes(value) or {}).values() if is_holder else ()))
 
 
 def is_suspended_in_script(generator: GeneratorType[Any, Any, Any]) -> bool:
@@ -130,7 +134,7 @@ def _add_generator(position: ScriptPosition, generator: GeneratorType[Any, Any, 
         assert generator.gi_frame is not None
         _add_frame(position, generator.gi_frame)
         inner = generator.gi_yieldfrom
-        if position.follows_all_generators and type(inner) is GeneratorType:
+        if not position.began_before_0_7 and type(inner) is GeneratorType:
             _add_generator(position, inner)
             if is_suspended_in_script(inner):
                 return
@@ -149,6 +153,8 @@ def _add_iterator(position: ScriptPosition, outer: Any) -> None:
             _add_generator(position, iterator)
             if not (is_suspended_in_script(iterator) or _is_progress_bar(iterator)):
                 position.immovable_iterators.append(f"the generator {iterator.__qualname__}")
+        elif kind is itertools.islice and not position.began_before_0_7:
+            position.signature.append(_remaining_items(iterator))
         elif kind in _FREE_ITERATOR_TYPES:
             continue
         elif kind in COUNTING_ITERATOR_TYPES:
@@ -162,8 +168,10 @@ def _add_iterator(position: ScriptPosition, outer: Any) -> None:
 
 def _remaining_items(counter: Any) -> Any:
     """Returns a value that identifies an iterator's sequence of items, regardless of the iterator's position."""
-    if type(counter) is itertools.count:
+    if type(counter) in (itertools.count, enumerate):
         return None
+    if type(counter) is itertools.islice:
+        return islice_stop(counter)
     items = counter.__reduce__()[1][0]
     if type(counter) is RANGE_ITERATOR:
         return items.stop, items.step

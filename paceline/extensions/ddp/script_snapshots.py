@@ -17,6 +17,7 @@ import msgspec
 from torch import nn
 
 from paceline.core.checkpoint.schedulers import HasOptimizer, find_schedulers
+from paceline.core.interpreter.iterator_positions import is_position_settable
 from paceline.core.interpreter.loop_positions import LoopPositions, loop_positions, restore_loop_positions
 from paceline.core.interpreter.stack_frames import VariableScope, is_user_code
 from paceline.core.restart.restore_report import ALL_VARIABLES_LABEL, RestoreReport, format_variable_path
@@ -99,7 +100,7 @@ class ScriptSnapshotter:
         self._unsaved_notices = UnsavedVariableNotices(show_notice)
         self._position = ScriptPosition()  # set only inside ``_at_current_position``
         self._variables = VariableTracker(self._new_capture, self._scopes)
-        self.follows_all_generators = True
+        self.began_before_0_7 = False
         self.is_trusted = True  # False once a skip has failed: snapshots then lack something
         self.unsaved_names: list[str] = []  # names of the values that the latest snapshot could not save
         self.watched = WatchedValues(models, self._find_position)
@@ -136,7 +137,7 @@ class ScriptSnapshotter:
         return self._position.scopes | {_TRAINING_SCOPE: VariableScope(objects)}
 
     def _find_position(self) -> ScriptPosition:
-        return find_script_position(follows_all_generators=self.follows_all_generators)
+        return find_script_position(began_before_0_7=self.began_before_0_7)
 
     def _at_current_position(self, action: Callable[[], Any]) -> Any:
         self._position = self._find_position()
@@ -207,9 +208,11 @@ class ScriptSnapshotter:
         """Returns the names of iterators in the script's variables whose position can be neither saved nor observed."""
         values = view.value_capture.values_by_id.values()
         generators = (value for value in values if type(value) is GeneratorType and is_suspended_in_script(value))
+        slices = (value for value in values if type(value) is itertools.islice and is_position_settable(value))
         return [
             *(f"the generator {each.__qualname__}" for each in generators if not self._position.has_generator(each)),
             *("itertools.cycle" for each in values if type(each) is itertools.cycle),
+            *("itertools.islice" for each in slices if each not in self._position.held_iterators),
             *["a loader that another thread reads"] * self._loaders.is_read_by_thread,
         ]
 

@@ -298,6 +298,34 @@ finish(seen)
     assert "warning:" not in ended.err
 
 
+WHILE_BATCHES = "\n  while (batch := next({}, None)) is not None:"
+LOOPS_OF_CHANGING_LENGTH = {
+    "for": "for batch in itertools.islice(loader, length):",
+    "next": "batches = itertools.islice(loader, length)" + WHILE_BATCHES.format("batches"),
+    "in dict": "held = {0: itertools.islice(loader, length)}" + WHILE_BATCHES.format("held[0]"),
+    "range": "batches = iter(range(length))" + WHILE_BATCHES.format("batches"),
+    "list": "batches = iter([*range(length)])" + WHILE_BATCHES.format("batches"),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("loop", LOOPS_OF_CHANGING_LENGTH)
+def test_resumed_epoch_keeps_its_own_length(loop: str, runner: Runner) -> None:
+    script = f"""{SETUP}
+import itertools
+loader, seen = torch.utils.data.DataLoader(range(20)), []
+for epoch in range(2):
+  length = 14 + 4 * epoch
+  {LOOPS_OF_CHANGING_LENGTH[loop]}
+    seen.append(int(batch))
+    train_step()
+finish(seen)
+"""
+    ended = stop_and_resume(runner, script)
+    assert results(ended) == [[32.0, [*range(14), *range(18)]]]
+    assert "warning:" not in ended.err
+
+
 def test_wrapped_optimizer_that_repeats_closure_gets_warning(runner: Runner) -> None:
     script = """
 class Twice(torch.optim.SGD):
