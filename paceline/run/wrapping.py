@@ -185,8 +185,9 @@ class WrappedOptimizer:
     def _warn_of_closure_use(self) -> None:
         if not self._has_checked_closure:
             self._has_checked_closure = True
-            if (use := detect_closure_use(self._optimizer)) in (ClosureUse.REPEATED, ClosureUse.OTHER):
-                what = f"{type(self._optimizer).__name__} {use.value}, so its results differ from one process's"
+            if (use := detect_closure_use(self._optimizer)) is not ClosureUse.ONCE:
+                verb = "may differ" if use is ClosureUse.UNKNOWN else "differ"
+                what = f"{type(self._optimizer).__name__} {use.value}, so its results {verb} from one process's"
                 why = "a worker calls the closure once, exchanges the gradients, and steps without the closure"
                 self._worker.runtime.show_notice(format_warning(what, why=why, fix="use SGD, Adam or AdamW"), SHOW_ONCE)
 

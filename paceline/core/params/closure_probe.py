@@ -23,7 +23,7 @@ class ClosureUse(Enum):
     ONCE = "calls its closure once"
     REPEATED = "calls its closure several times in a step"
     OTHER = "takes another step with a closure than after one"
-    UNKNOWN = "cannot take a trial step without its closure"
+    UNKNOWN = "fails in the trial step that tests its use of the closure"
 
 
 class _ClosureCalledTwiceError(Exception):
