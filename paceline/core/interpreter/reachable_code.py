@@ -2,7 +2,7 @@
 
 The search marks objects as a garbage collector does, but enters a module only through the names that reached code
 mentions. A reached class counts with all its methods, since a library may call any of them. The search misses a
-function that is looked up by a computed name, or that only a library's global variable holds.
+function that only a library looks up by name, and a flag that only a library sets.
 """
 
 from __future__ import annotations
@@ -20,12 +20,18 @@ from typing import Any
 
 from paceline.core.interpreter.bytecode import reachable_instructions
 from paceline.core.interpreter.stack_frames import UNSET, frame_locals, is_user_code, script_frames
-from paceline.core.process.user_traceback import list_user_globals
+from paceline.core.process.user_traceback import is_user_module, list_user_globals
 from paceline.system.loaded_modules import module_globals
 from paceline.system.source_files import parse_source_file
 
 # Of a longer list or dict, such as a data set, only the first and last items are searched.
 _MAX_ITEMS = 2000
+# Enough references to get from a library's global variable, through a registry, to a method of a registered object.
+_MAX_LIBRARY_DEPTH = 8
+# Code that mentions one of these names may read or assign a name that it computes.
+_READS_ANY_GLOBAL = frozenset(("globals", "locals", "eval", "exec"))
+_READS_ANY_ATTRIBUTE = frozenset(("getattr", "vars", "__dict__"))
+_ASSIGNS_ANY_NAME = frozenset(("setattr", "vars", "__dict__", "globals", "exec"))
 
 _FindDisabledLines = Callable[[CodeType, Mapping[str, Any]], Collection[int]]
 
@@ -33,28 +39,48 @@ _FindDisabledLines = Callable[[CodeType, Mapping[str, Any]], Collection[int]]
 def find_reachable_code(skipped: Collection[CodeType]) -> dict[CodeType, set[int]]:
     """Returns the offsets of the instructions that can run. Does not enter the ``skipped`` functions, nor a branch
     whose flag is off and is assigned by no reachable code."""
-    all_branches = _CodeSearch(skipped, lambda *_: ())
-    return _CodeSearch(skipped, partial(_find_disabled_lines, all_branches.assigned_names)).offsets_by_code
+    roots = _find_functions_held_by_libraries()
+    all_branches = _CodeSearch(roots, skipped, lambda *_: ())
+    if all_branches.mentioned_names & _ASSIGNS_ANY_NAME:
+        return all_branches.offsets_by_code
+    return _CodeSearch(roots, skipped, partial(_find_disabled_lines, all_branches.assigned_names)).offsets_by_code
+
+
+def _find_functions_held_by_libraries() -> list[FunctionType]:
+    """Returns the user's functions that a library's global variables lead to, such as global hooks."""
+    globals_by_name = {name: module_globals(module) for name, module in list(sys.modules.items())}
+    visited: dict[int, Any] = {id(each): each for each in globals_by_name.values()}
+    level: list[Any] = [each for name, each in globals_by_name.items() if not is_user_module(name)]
+    for _ in range(_MAX_LIBRARY_DEPTH):
+        new = {id(each): each for each in filter(gc.is_tracked, gc.get_referents(*level)) if id(each) not in visited}
+        visited |= new
+        level = [each for each in new.values() if type(each) is not FrameType]
+    return [each for each in visited.values() if type(each) is FunctionType and is_user_code(each.__code__)]
 
 
 class _CodeSearch:
-    def __init__(self, skipped: Collection[CodeType], find_disabled_lines: _FindDisabledLines) -> None:
+    def __init__(
+        self, roots: Iterable[Any], skipped: Collection[CodeType], find_disabled_lines: _FindDisabledLines
+    ) -> None:
         self._skipped = skipped
         self._find_disabled_lines = find_disabled_lines
         self.offsets_by_code = defaultdict[CodeType, set[int]](set)
         self.assigned_names = set[str]()
-        self._pending = list[Any]()
-        self._mentioned_names = set[str]()
+        self._pending = list(roots)
+        self.mentioned_names = set[str]()
         self._user_globals_by_id = {id(each): each for each in list_user_globals()}
         self._module_attributes_by_name = defaultdict[str, list[Any]](list)  # of reached modules, until mentioned
         for frame in script_frames():
             variables = frame_locals(frame)
             self._pending += variables.values()
             self._add_code(frame.f_code, frame.f_globals, variables, frame.f_lasti)
-        self._visit_pending_values()
-
-    def _visit_pending_values(self) -> None:
         visited = {id(each): each for each in map(module_globals, list(sys.modules.values()))}
+        self._visit_pending_values(visited)
+        while self._module_attributes_by_name and self.mentioned_names & _READS_ANY_ATTRIBUTE:
+            self._pending += self._module_attributes_by_name.popitem()[1]
+            self._visit_pending_values(visited)
+
+    def _visit_pending_values(self, visited: dict[int, Any]) -> None:
         while self._pending:
             value = self._pending.pop()
             if id(value) in visited or not gc.is_tracked(value) or type(value) is FrameType:
@@ -62,7 +88,7 @@ class _CodeSearch:
             visited[id(value)] = value
             if id(variables := module_globals(value)) in self._user_globals_by_id:
                 for name, attribute in list(variables.items()):
-                    is_mentioned = name in self._mentioned_names
+                    is_mentioned = name in self.mentioned_names
                     (self._pending if is_mentioned else self._module_attributes_by_name[name]).append(attribute)
             if type(value) is FunctionType:
                 visited[id(value.__globals__)] = value.__globals__
@@ -94,8 +120,10 @@ class _CodeSearch:
             if "STORE" in instruction.opname or instruction.opcode in dis.hasconst:
                 self.assigned_names.add(name)
             if "_FAST" not in instruction.opname:
-                self._mentioned_names.add(name)
+                self.mentioned_names.add(name)
                 self._pending += [global_variables.get(name), *self._module_attributes_by_name.pop(name, ())]
+            if name in _READS_ANY_GLOBAL and instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
+                self._pending += global_variables.values()
             if instruction.opname == "IMPORT_NAME":
                 self._pending.append(sys.modules.get(name))
             if instruction.opname == "IMPORT_FROM":  # of any module, since the import may be relative

@@ -288,7 +288,7 @@ class DdpWorker(Worker):
             dist_optimizer.sketch_gradient_early()
 
     def _notify_of_gradient_reads(self, text: str, kind: str) -> None:
-        if self.rank == 0 and not self.log.has_steps_to_replay:
+        if not self.log.has_steps_to_replay:
             self.runtime.show_notice(text, kind)
 
     def _report_unrecorded_gradients(self) -> None:

@@ -28,6 +28,7 @@ from paceline.core.process.user_traceback import is_paceline_file, list_user_glo
 from paceline.errors import format_warning
 from paceline.extensions.ddp.gradient_averages import GradientAverages
 from paceline.extensions.ddp.replay_log import ReplayLog
+from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
 
 _SOURCE_CALL = "the search for p.grad in the source"
 _FIRST_STEP_CALL = "the reads of p.grad in the first step"
@@ -100,7 +101,9 @@ class BackwardAverager:
             self.is_averaging = True
             self.averages.place_parameters()
             patch_list.GRADIENT_READS_BEFORE_STEP.restore("grad")
-            self._notify_user(f"note: {location} reads p.grad, so each backward pass averages, which is slower", "note")
+            self._notify_user(
+                f"note: {location} reads p.grad, so each backward pass averages, which is slower", NOTE_ONCE
+            )
 
     def _queue_average(self, _: Tensor) -> None:
         if not self._is_queued:
@@ -120,7 +123,7 @@ class BackwardAverager:
         if is_read and not self._first_read and any(parameter is shared for shared in self._parameters):
             self._first_read = f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
             if not self.is_averaging:
-                self._notify_user(self._format_warning(), "alarm")
+                self._notify_user(self._format_warning(), SHOW_ONCE)
         return gradient
 
     def _format_warning(self) -> str:

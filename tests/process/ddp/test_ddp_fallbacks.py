@@ -339,3 +339,30 @@ optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
 """
     ended = runner.run(SETUP + script, "--workers", "1")
     assert (ended.code, ended.err.count("Twice calls its closure several times")) == (0, 1), ended.err
+
+
+def test_wrapped_optimizer_whose_closure_cannot_be_tested_gets_warning(runner: Runner) -> None:
+    script = """
+class Scalars(torch.optim.SGD):
+    def step(self, closure=None):
+        self.param_groups[0]["params"][0].item()
+        super().step(closure)
+
+optimizer = Scalars(module.parameters(), lr=1.0)
+train_step()
+optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
+"""
+    ended = runner.run(SETUP + script, "--workers", "1")
+    assert (ended.code, ended.err.count("Scalars fails in the trial step")) == (0, 1), ended.err
+
+
+@pytest.mark.parametrize("ranks", [[1], pytest.param([0, 1], marks=pytest.mark.long)], ids=str)
+def test_unforeseen_gradient_read_gets_one_warning(ranks: list[int], runner: Runner) -> None:
+    script = f"""
+for step in range(4):
+    train_step()
+    if step == 2 and rank in {ranks}:
+        print(getattr(module.weight, "grad"))
+"""
+    ended = runner.run(SETUP + script, "--workers", "2")
+    assert (ended.code, ended.err.count("which is each rank's own gradient")) == (0, 1), ended.err

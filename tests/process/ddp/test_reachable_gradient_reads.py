@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-from types import ModuleType
-
 import pytest
-
-from paceline.extensions.ddp.gradient_reads import find_reachable_reads
 
 SCRIPT = """
 import argparse, functools, tools, torch
+from paceline.extensions.ddp.gradient_reads import find_reachable_reads
 args, LOGS_GRADIENT = argparse.Namespace(on=True, flag_off=False), False
 
 @torch.no_grad()
@@ -24,7 +20,7 @@ class Logger:
 tools.log_by_tool = log
 {before}
 for step in range(1):
-    reads = list(forward())
+    print(*find_reachable_reads())
     if step == 99:
         {loop}
 {after}
@@ -46,6 +42,10 @@ REACHABLE = {
         "before": "def show(LOGS_GRADIENT):\n  if LOGS_GRADIENT: log(None)",
         "loop": "show(True)",
     },
+    "computed global": {"loop": "globals()['LOG'.lower()](None)"},
+    "computed attribute": {"loop": "getattr(tools, 'LOG_BY_TOOL'.lower())(None)"},
+    "registry of library": {"before": "argparse.registry = {'hooks': [Logger()]}"},
+    "flag set by computed name": {"loop": "if args.flag_off: log(None)", "after": "vars(args).update({})"},
     "function named step": {"before": "class T:\n  def step(self): log(None)", "loop": "T().step()"},
 }
 UNREACHABLE = {
@@ -64,14 +64,12 @@ UNREACHABLE = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", [*REACHABLE, *UNREACHABLE])
-def test_read_counts_only_if_reachable(case, tmp_path, monkeypatch):
+@pytest.mark.sampled
+@pytest.mark.no_fork_server  # whose own code would count as the user's
+@pytest.mark.parametrize("case", [*UNREACHABLE, *REACHABLE])
+def test_read_counts_only_if_reachable(case, runner):
     text = SCRIPT.format(**dict.fromkeys(("before", "loop", "after"), "pass") | (REACHABLE | UNREACHABLE)[case])
-    (path := tmp_path / "train.py").write_text(text)
-    main = ModuleType("__main__")
-    vars(main).update(__file__=str(path), forward=find_reachable_reads)
-    monkeypatch.setitem(sys.modules, "__main__", main)
-    monkeypatch.setitem(sys.modules, "tools", tools := ModuleType("tools"))
-    tools.__file__ = str(tmp_path / "tools.py")
-    exec(compile(text, str(path), "exec"), vars(main))
-    assert [read for read in main.reads if read.startswith("train.py")] == ["train.py:7"] * (case in REACHABLE)
+    (runner.cwd / "train.py").write_text(text)
+    (runner.cwd / "tools.py").touch()
+    ended = runner.python("train.py")
+    assert (ended.code, ended.out.split()) == (0, ["train.py:8"] * (case in REACHABLE)), ended.err
