@@ -59,3 +59,25 @@ def test_resume_reports_and_uses_edited_files(runner: Runner) -> None:
     assert "warning: changed since the checkpoint: train.py, src/common.py, settings.json (edited)\n" in before
     assert (ended.code, "learnt 8.00" in after, "note" in after) == (0, True, False), output
     assert "changed since" not in runner.paceline("resume").out
+
+
+def test_resume_names_output_file_only_if_user_has_edited_it(runner: Runner) -> None:
+    script = """
+import subprocess, torch
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(100):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    with open("by_python.json", "w") as file:
+        file.write(str(step))
+    subprocess.run(["cp", "by_python.json", "by_subprocess.json"])
+"""
+    assert runner.run(script, "--workers", "1", "--steps", "3", "--checkpoint-every", "3").code == 0
+    for steps in ("6", "9"):
+        ended = runner.paceline("resume", "--steps", steps)
+        assert (ended.code, "warning" in ended.out + ended.err) == (0, False), ended.out + ended.err
+    runner.write("by_subprocess.json", "0")
+    ended = runner.paceline("resume", "--steps", "12")
+    assert "changed since the checkpoint: by_subprocess.json (edited)" in ended.out + ended.err

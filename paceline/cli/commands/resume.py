@@ -40,7 +40,13 @@ from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
-from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot, diff_file_snapshots, take_file_snapshot
+from paceline.core.process.file_snapshot import (
+    SNAPSHOT_DOCUMENT,
+    FileSnapshot,
+    diff_file_snapshots,
+    mark_output_files,
+    take_file_snapshot,
+)
 from paceline.errors import ConfigError, PacelineError, UsageError, format_names, format_warning
 from paceline.events import Notice, Summary, read_records
 from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
@@ -215,7 +221,8 @@ def announce_resume(
 
 
 def file_change_warnings(checkpoint: LoadedCheckpoint, current: FileSnapshot) -> list[str]:
-    """Returns a warning that names the files and arguments that have changed since the checkpoint, if any have."""
+    """Returns a warning that names the files and arguments that have changed since the checkpoint.
+    If none have, marks the run's output files for later resumes."""
     try:
         saved = msgspec.convert(checkpoint.json_documents.get(SNAPSHOT_DOCUMENT), FileSnapshot)
     except msgspec.ValidationError:
@@ -228,7 +235,8 @@ def file_change_warnings(checkpoint: LoadedCheckpoint, current: FileSnapshot) ->
     if saved.args != current.args:
         old, new = (shlex.join(args) or "none" for args in (saved.args, current.args))
         parts.append(f"the arguments (were: {old}; now: {new})")
-    if not parts:
+    if not parts:  # else a file may be new only because the script now names it
+        mark_output_files(saved, current, checkpoint_run_directory(checkpoint))
         return []
     why = "the run continues from the checkpoint's weights, with the files and arguments as they are now"
     fix = "if that is not intended, undo the changes and resume again, or start a new run"

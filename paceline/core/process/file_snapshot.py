@@ -176,6 +176,7 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
     hashes = new.hashes | new.data_hashes
     if not (old.script and new.script):
         return changes
+    run_end_ns = _last_event_ns(old, directory)
     unmatched = {new.path_relative_to_script(path): path for path in hashes}
     for path, old_hash in (old.hashes | old.data_hashes).items():
         name = old.path_relative_to_script(path)
@@ -183,13 +184,11 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
             name = new.path_relative_to_script(new.script if path == old.script else path)
         # The new snapshot may lack a file just because the script no longer mentions it, so fall back to the disk.
         new_path = unmatched.pop(name, os.path.join(os.path.dirname(new.script), name))
-        if path in old.hashes and not old.marker_path(directory, WRITTEN_MARKER, path).exists():
+        is_output = _output_marker(old, directory, path).exists() and not _changed_after(new_path, run_end_ns)
+        if path in old.hashes and not (is_output or old.marker_path(directory, WRITTEN_MARKER, path).exists()):
             new_hash = hashes.get(new_path) or hash_file(new_path)
             if not matches_stored_hash(new_hash, old_hash):
                 (changes.edited if new_hash else changes.removed).append(name)
-    run_end_ns = old.taken_ns
-    with suppress(OSError):
-        run_end_ns = max(run_end_ns, *(path.stat().st_mtime_ns for path in directory.glob("*.jsonl")), 0)
     for name, path in unmatched.items():
         old_path = os.path.join(os.path.dirname(old.script), name)
         if (
@@ -199,6 +198,28 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
         ):
             changes.added.append(name)
     return changes
+
+
+def mark_output_files(old: FileSnapshot, new: FileSnapshot, directory: Path) -> None:
+    """Marks the text files that appeared while the run trained, so that it may rewrite them without a warning."""
+    old_names = set(map(old.path_relative_to_script, old.hashes | old.data_hashes))
+    run_end_ns = _last_event_ns(old, directory)
+    for path in new.hashes:
+        is_new = new.path_relative_to_script(path) not in old_names and _changed_after(path, old.taken_ns)
+        if is_new and not (path.endswith(".py") or _changed_after(path, run_end_ns)):
+            with suppress(OSError):
+                (directory / _MARKERS_DIRECTORY).mkdir(exist_ok=True)
+                _output_marker(new, directory, path).touch()
+
+
+def _output_marker(snapshot: FileSnapshot, directory: Path, path: str) -> Path:
+    return replace(snapshot, taken_ns=0).marker_path(directory, "output", path)  # the same after each resume
+
+
+def _last_event_ns(snapshot: FileSnapshot, directory: Path) -> int:
+    with suppress(OSError):
+        return max([snapshot.taken_ns, *(path.stat().st_mtime_ns for path in directory.glob("*.jsonl"))])
+    return snapshot.taken_ns
 
 
 def _changed_after(path: str, time_ns: int) -> bool:
