@@ -73,4 +73,4 @@ def check_torch_group_settings(job: JobView, declarations: Mapping[str, Option])
     for name in refused:
         flag = declarations[name].flag + ("" if settings[name] is True else f" {settings[name]}")
         what = f"{flag} does not work with torch's process groups"
-        raise UsageError(what, why=_TORCH_GROUP_REASONS[name], options=dict.fromkeys(refused))
+        raise UsageError(what, why=_TORCH_GROUP_REASONS[name], options=dict.fromkeys([*refused, "auto"]))

@@ -90,7 +90,7 @@ class Run:
 
     @property
     def rank(self) -> int:
-        """This worker's number, from 0 to ``num_workers - 1``."""
+        """This worker's number, from 0. The numbers have gaps once a worker has left."""
         self._unwrapped_check.has_script_read_rank = True
         return self._rank
 

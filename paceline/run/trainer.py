@@ -44,9 +44,9 @@ class Trainer:
     """Trains ``model`` on ``data`` in ``workers`` processes.
 
     ``data`` is a DataLoader, a Dataset of (input, target), or a tuple of tensors. ``batch_size`` is per worker; a
-    DataLoader keeps its own batch size. ``loss(model(x), y)`` returns the loss: by default cross entropy for integer
-    targets, otherwise mean squared error. ``optimizer`` must be created with the model's parameters; the default is
-    AdamW. ``options``: other settings of the run (fields of ``paceline.Job``), such as ``servers`` and ``seed``.
+    DataLoader keeps its own batch size. ``loss(model(x), y)`` returns the loss: by default cross entropy for int64
+    and uint8 targets, otherwise mean squared error. ``optimizer`` must be created with the model's parameters; the
+    default is AdamW. ``options``: other settings of the run (fields of ``paceline.Job``), such as ``servers``.
     """
 
     def __init__(

@@ -148,7 +148,7 @@ def _refused_flag_error(label: str, launcher: str, groups: Sequence[list[str]], 
             words += [spelling, value] if value else [spelling]
     return UsageError(
         f"{label} is an option of {launcher} that paceline does not support",
-        why="paceline runs data-parallel scripts, and starts and configures their processes itself",
+        why="paceline starts and configures the script's processes itself",
         fix=shlex.join([*words, *script]),
     )
 

@@ -127,3 +127,9 @@ def test_groups_listen_on_loopback_whatever_script_names(runner: Runner) -> None
 def test_option_for_gradients_is_refused(option: str, runner: Runner) -> None:
     ended = runner.run(snippets.NEED_TORCH_GROUPS["send"][0], *option.split())
     assert_refused(ended, f"{' '.join(option.split()[-2:])} does not work with torch's process groups")
+
+
+def test_fix_for_refused_auto_removes_it(runner: Runner) -> None:
+    runner.write("train.py", "import torch.distributed as dist\ndist.init_process_group('gloo')\n")
+    ended = runner.paceline("run", "--process-groups", "torch", "--auto", "train.py")
+    assert "fix:   paceline run --process-groups torch train.py\n" in ended.err
