@@ -93,10 +93,12 @@ def test_added_host_takes_over_moved_rank_unless_script_fails_there(
     gate.await_ranks(2)
     scaled = machines.paceline(0, "scale", "--hosts", "localhost,10.77.0.3")
     running.wait_for_output("worker 1 moves from 10.77.0.1 to 10.77.0.3")
+    gate.move_to(40)  # the command fails if the run ends before it has seen the result
+    assert (scaled.end().code != 0) == is_broken
     gate.open()
     ended = running.end()
     assert ended.code == 0, ended.out + ended.err
-    assert ("no such GPU" in ended.out, scaled.end().code != 0) == (is_broken, is_broken)
+    assert ("no such GPU" in ended.out) == is_broken
     assert_ranks_match(machines, [0, 0 if is_broken else 2], expected)
 
 
