@@ -42,7 +42,7 @@ class LazyAverage:
     scales the result. ``stale_params`` (the parameters that a stale gradient was computed on) and
     ``delay_compensation`` are for delay compensation.
 
-    With two hosts, a source may itself be the LazyAverage of one host's gradients.
+    A source may itself be a LazyAverage: that of the workers whose gradients no host or all-reduce has averaged.
     """
 
     sources: Sequence[SlotGradient | LazyAverage]
@@ -50,7 +50,7 @@ class LazyAverage:
     stale_params: FlatVectors | None = None
     delay_compensation: float = 0.0
     scale: float = 1.0
-    # Cache: parameter index -> each source's sparse gradient.
+    # Cache: parameter index -> the sparse gradient of each source that is no LazyAverage.
     sparse_gradients_by_param: dict[int, list[SparseGradient]] = field(default_factory=dict)
 
 
@@ -158,11 +158,14 @@ class SliceAverager:
                     entry.sparse_row_length,
                 ).decoded
                 for source in average.sources
-                if not isinstance(source, LazyAverage)  # a nested LazyAverage (of one host) has only dense gradients
+                if not isinstance(source, LazyAverage)
             ]
+        decoded = iter(average.sparse_gradients_by_param[param_slice.param_index])
         gradients_by_source = [
-            sparse_gradients.select_row_range(source, start_row, stop_row, entry.num_sparse_rows)
-            for source in average.sparse_gradients_by_param[param_slice.param_index]
+            self.average_sparse(source)
+            if isinstance(source, LazyAverage)
+            else sparse_gradients.select_row_range(next(decoded), start_row, stop_row, entry.num_sparse_rows)
+            for source in average.sources
         ]
         dtype = self._params[entry.vector_name].dtype
         return (

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from paceline.hosts.allreduce import gradient_buckets, peers
 from paceline.hosts.remote.host_aggregation import HostAggregator
+from paceline.hosts.remote.regrouping import AllReduceGroups
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.network import block_checksums
 from paceline.protocol.hosts import regrouping_rules
@@ -82,6 +83,29 @@ def test_new_groups_match_single_host(places: tuple[str, ...], options: dict[str
     multi_host, single_host = run_remote_and_local(lambda run: train_with_cuts(run, **options), places)
     assert multi_host == pytest.approx(single_host, rel=1e-12, abs=1e-12)
     assert (joins[True] >= 2 * len(places), joins[False]) == (True, 0)
+
+
+@pytest.mark.slow
+def test_sparse_gradient_of_worker_outside_group_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last worker has no batch in an epoch's last step, so a group that forms there lacks it."""
+    group_sizes, join = set[int](), AllReduceGroups.join
+    monkeypatch.setattr(AllReduceGroups, "join", lambda *args: group_sizes.add(len(args[2])) or join(*args))
+
+    def body(run: Any) -> list[float]:
+        table = with_fixed_weights(nn.Embedding(17, 1, sparse=True, dtype=torch.float64))
+        _, optimizer, loader = run.wrap(table, optim.SGD(table.parameters(), lr=0.1), DataLoader(range(17)))
+        for epoch in range(10):
+            for index, rows in enumerate(loader):
+                optimizer.zero_grad()
+                table(rows).sum().backward()
+                optimizer.step()
+                if 2 * index == epoch:
+                    cut_link_of_first_host(run)
+        return table.weight.flatten().tolist()
+
+    multi_host, single_host = run_remote_and_local(body, PLACEMENTS["3"])
+    assert 2 in group_sizes
+    assert multi_host == pytest.approx(single_host, rel=1e-12, abs=1e-12)
 
 
 @pytest.mark.slow
