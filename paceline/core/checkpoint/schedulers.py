@@ -85,7 +85,8 @@ def register_existing_schedulers() -> None:
 
 def newest_scheduler_id() -> int:
     """Returns a number that grows when the script creates a scheduler; -1 if it has none."""
-    return max(_live_schedulers, default=-1) if _live_schedulers else -1
+    references = _live_schedulers.valuerefs()  # a copy, since another thread may create a scheduler meanwhile
+    return max((reference.key for reference in references if reference() is not None), default=-1)
 
 
 def find_schedulers(dist_optimizers: Sequence[HasOptimizer], extra: Sequence[Any] = ()) -> list[LRScheduler]:
