@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from paceline.starters.agent.agent_start import AGENT_MODULE
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import ENDLESS_TRAIN_SCRIPT, TRAIN_SCRIPT
 from tests.support.hosts.ssh_server import REMOTE_USER, SERVER, processes_on, remote_user_home, ssh_server, trust
@@ -58,21 +59,22 @@ def test_wrap_in_dynamic_import_trains_on_two_hosts(runner: Runner, hosts: tuple
     await_no_processes(hosts)
 
 
-def test_late_agent_of_failed_run_frees_port(
+def test_late_agent_of_stopped_run_frees_port(
     runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     keys = tmp_path_factory.mktemp("keys")
     os.mkfifo(keys / "gate")
     (keys / "login.sh").write_text(
-        f'case "$SSH_ORIGINAL_COMMAND" in *ssh.agent*) mkdir {keys}/held 2>/dev/null && cat {keys}/gate;; esac\n'
+        f'case "$SSH_ORIGINAL_COMMAND" in *{AGENT_MODULE}*) mkdir {keys}/held 2>/dev/null && cat {keys}/gate;; esac\n'
         'exec sh -c "$SSH_ORIGINAL_COMMAND"\n'
     )
-    runner.write("fail.py", f"import os, paceline\nwhile not os.path.exists('{keys}/held'): pass\nraise SystemExit(3)")
     runner.write("train.py", TRAIN_SCRIPT)
     with ssh_server(hosts[1], keys, runner.cwd, settings=f"ForceCommand sh {keys}/login.sh") as path:
         trust(hosts[1], keys)
-        assert start(runner, hosts, path, "--port", "31000", "fail.py").end().code
-        (keys / "gate").write_text("")
+        stopped = start(runner, hosts, path, "--port", "31000", "train.py", "two.json")
+        with (keys / "gate").open("w"):  # opens when the agent's login waits there
+            stopped.signal(signal.SIGINT)
+            assert stopped.end().code == 130
         while not all(each.startswith(("paceline:", "sshd")) for each in processes_on(hosts[1]) if each):
             pass  # until the agent has started
         ended = start(runner, hosts, path, "--port", "31000", "train.py", "two.json").end()
