@@ -72,8 +72,11 @@ class CsvSource:
                 frame = pd.read_csv(io.BytesIO(self.text), skiprows=skipped, **options)
         except pd.errors.EmptyDataError:
             return pd.DataFrame(columns=options["names"], dtype=object)
-        except (pd.errors.ParserError, pd.errors.ParserWarning):
+        except (pd.errors.ParserError, pd.errors.ParserWarning) as error:
             num_extra_fields = self.check_row_lengths()
+            # pandas 3.0 can run out of buffer while it pads many short rows.
+            if "Buffer overflow" in str(error) and (text := _pad_rows(self.text, self.sep, len(names))) != self.text:
+                return replace(self, text=text).read(skip_rows=skip_rows, **extra_options)
             if num_extra_fields <= self.max_extra_fields:
                 raise
             return replace(self, max_extra_fields=num_extra_fields).read(skip_rows=skip_rows, **extra_options)
@@ -102,6 +105,13 @@ class CsvSource:
                 raise ConfigError(f"line {rows.line_num:,} of {self.file_name} {has}")
             num_extra_fields = max(num_extra_fields, len(row) - len(self.column_names))
         return num_extra_fields
+
+
+def _pad_rows(text: bytes, sep: str, num_fields: int) -> bytes:
+    rows = csv.reader(io.StringIO(text.decode(), newline=""), delimiter=sep, skipinitialspace=True)
+    writer = csv.writer(padded := io.StringIO(), delimiter=sep, quoting=csv.QUOTE_ALL)
+    writer.writerows(row + [""] * (num_fields - len(row)) for row in rows)
+    return padded.getvalue().encode()
 
 
 def reread_missing_cells(source: CsvSource, frame: Any, names: list[str], *, skip_rows: Sequence[int]) -> Any:
