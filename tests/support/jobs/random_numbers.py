@@ -41,6 +41,7 @@ def serialize_rng_access() -> None:
     seeds.PerRankSeeder.reseed = _once(seeds.PerRankSeeder.reseed)
     for owner, name in _RNG_FUNCTIONS:
         setattr(owner, name, _with_rng_lock(getattr(owner, name)))
+    os.fork = _with_rng_lock(os.fork)  # filelock 4.7 raises if two threads fork at once, as their loaders do
     os.register_at_fork(before=_RNG_LOCK.acquire, after_in_parent=_RNG_LOCK.release, after_in_child=_RNG_LOCK.release)
 
 

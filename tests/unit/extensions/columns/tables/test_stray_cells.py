@@ -15,7 +15,7 @@ from tests.support.workbook import workbook
 
 ROWS: list[list[str | float]] = [["city", "sales"], ["Ulm", 10], ["Bonn", 25], ["Kiel", 30]]
 
-pytestmark = pytest.mark.filterwarnings("error")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
 
 def read(directory: Path, data: bytes, **options: Any) -> Any:

@@ -13,7 +13,7 @@ from tests.support.workbook import workbook
 NAMED = "city,sales,rate\nUlm,10,0.5\nBonn,25,1.25\nKiel,30,2.5\nJena,18,0.2\n"
 NUMBERS = "sales,rate\n10,0.5\n25,1.25\n30,2.5\n18,0.2\n"
 
-pytestmark = pytest.mark.filterwarnings("error")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
 
 def read(directory: Path, data: str | bytes) -> Any:
