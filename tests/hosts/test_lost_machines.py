@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import signal
 from collections.abc import Iterator
@@ -112,17 +111,17 @@ def test_failover_loses_no_step_at_sync(tmp_path: Path, count: int, each: int) -
         assert result["sums"] == [600 * epoch for epoch in range(1, result["epochs"] + 1)]
 
 
-def test_failover_uses_checkpoint_after_worker_loss(three_hosts: Machines) -> None:
+def test_failover_loses_no_step_after_worker_loss(three_hosts: Machines) -> None:
     running = three_hosts.run()
     three_hosts.lose(2)
     running.wait_for_output("worker 2 on 10.77.0.3 is lost")
+    running.wait_for_output("all-reduce their gradients again")
     three_hosts.await_steps(0, 1)
     three_hosts.lose(0)
     three_hosts.await_coordinator(1)
     three_hosts.finish()
-    assert re.search(
-        "continues from the checkpoint of step .* gradients went through the coordinator", three_hosts.events(1)
-    )
+    assert "10.77.0.2 continues after step" in three_hosts.events(1)
+    assert three_hosts.max_rollback(1) <= 0
 
 
 @pytest.mark.parametrize("pace", ["sync", "bounded:4"])
@@ -268,7 +267,7 @@ def test_partitioned_standby_does_not_disturb_run(three_hosts: Machines) -> None
 def test_mutually_unreachable_hosts_are_reported(three_hosts: Machines) -> None:
     three_hosts.hosts[2].cut_from(three_hosts.hosts[1])
     running = three_hosts.run("--pace", "bounded:4")
-    running.wait_for_output("warning: 10.77.0.3 and 10.77.0.2 cannot reach each other")
+    running.wait_for_output("warning: 10.77.0.3 cannot connect to 10.77.0.2")
     three_hosts.finish()
 
 
@@ -349,7 +348,8 @@ def test_new_coordinator_copies_to_store_and_run_outlives_all_disks(two_hosts: M
     last_step = max(path.name for path in machines.working_directories[1].glob("runs/*/checkpoints/step-*"))[
         5:13
     ].lstrip("0")
-    (key,) = {json.loads(path.read_text())["key"] for path in machines.disks[0].glob("runs/*/hands/*/order.json")}
+    (order,) = machines.disks[0].glob("runs/*/hands/*/order.json")
+    key = json.loads(order.read_text())["job_key_hex"]
     assert not [path for path in store.rglob("*") if path.is_file() and key.encode() in path.read_bytes()]
     for disk in machines.working_directories:
         shutil.rmtree(disk / "runs")
