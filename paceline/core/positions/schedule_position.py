@@ -89,6 +89,9 @@ class RunSchedule:
         states = self._run_state.worker_state[: self._run_state.rank_limit]
         return sum(state != EXITED for state in states) if loader in self._leases else assignment.num_shards
 
+    def _count_finished_workers(self, loader: int, epoch: int) -> int:
+        return sum(count > epoch for count in self._run_state.finished_epochs(loader)[: self._run_state.rank_limit])
+
     def on_batch(self, loader: int) -> None:
         if (loop := self._loops.get(loader)) is not None:
             loop.num_batches += 1
@@ -144,6 +147,10 @@ class RunSchedule:
             # By the record, since an overlapped average ends at any time.
             num_counted = position.num_lockstep_steps if position.is_in_lockstep else num_own
             num_included = loop.num_batches - loop.place_in_shard + num_counted
+            if self._job.pace.averages_parameters and self._run_state.num_deaths[self._rank]:
+                # A replacement may train after the others have finished the epoch. They then add no batches.
+                num_finished = 0 if position.is_in_lockstep else self._count_finished_workers(loader, position.epoch)
+                num_workers = max(num_workers - num_finished, 1)
         num_extra_steps = -(-position.batch_offset // position.batches_per_step)
         length = self._epoch_length(position, loop.size)
         loop.progress = EpochProgress(
