@@ -154,7 +154,8 @@ class NewFileHider:
             return
         if not is_called_by_script():
             return
-        if event == "os.mkdir" and len(self.lookups.made_directories) < _MAX_PATHS:
+        is_bytecode_cache = os.path.basename(path) == "__pycache__"
+        if event == "os.mkdir" and not is_bytecode_cache and len(self.lookups.made_directories) < _MAX_PATHS:
             self.lookups.made_directories.add(os.path.relpath(path))
         if event != "open":
             return

@@ -200,3 +200,11 @@ def test_history_of_collectives_grows_with_save_variables(runner: Runner) -> Non
     options = "--workers", "2", "--checkpoint-every", "60", "--steps", "60", "--save-variables", "750"
     resumed = resume_run(runner, runner.run(script, *options), "--steps", "200")
     assert read_results(resumed) == [[sum(range(100)), 100]] * 2
+
+
+@pytest.mark.long
+def test_bytecode_directory_is_not_named(runner: Runner) -> None:
+    """A rank that has moved to another machine compiles the script's modules again."""
+    setup = "os.makedirs('lib/__pycache__' if os.system('test -d lib') == 0 else 'lib/data')"
+    resumed = stop_and_resume(runner, setup + NUMBERED_DIRECTORY.format(0), 1)
+    assert (resumed.code, "__pycache__" in resumed.err) == (0, False), resumed.err
