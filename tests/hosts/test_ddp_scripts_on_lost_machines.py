@@ -83,7 +83,7 @@ def test_added_host_takes_over_moved_rank_unless_script_fails_there(
     machines: Machines, oracle: Oracle, is_broken: bool
 ) -> None:
     expected = oracle("ddp_loop.py", 2)
-    gate = Gate(machines, "ddp_loop.py", step=17)
+    gate = Gate(machines, "ddp_loop.py", step=17, step_s=0.1)
     for path in (disk / "faults.py" for disk in machines.disks if is_broken):
         path.write_text(path.read_text() + "assert os.uname().nodename != 'host2', 'no such GPU'\n")
     running = machines.paceline(0, "run", "--hosts", "localhost,10.77.0.2", "ddp_loop.py")

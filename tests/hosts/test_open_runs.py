@@ -311,7 +311,7 @@ def test_machine_joins_through_reverse_tunnel(start: Start) -> None:
 def test_ranks_of_unchanged_script_move_to_joined_machine_and_back(start: Start, oracle: Oracle, script: str) -> None:
     expected = oracle(script, 2)
     machines = start(2, [1])
-    gate = Gate(machines, script, step=10)
+    gate = Gate(machines, script, step=10, step_s=0.1)
     running = run_open(machines, "--workers", "2", script=script)
     gate.await_ranks(2)
     joined = join(machines, 1)

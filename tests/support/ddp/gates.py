@@ -19,6 +19,8 @@ with open(BOARD + "/ranks", "a") as file:
 
 
 def point(place, step):
+    if place == "before_step" and STEP_S:
+        time.sleep(STEP_S)  # stands for the computing of a larger model
     if place == "before_step" and os.path.exists(gate := f"{BOARD}/gate-{step}"):
         os.close(os.open(f"{gate}-rank-{os.environ['RANK']}", os.O_CREAT))
         while os.path.exists(gate):
@@ -27,16 +29,19 @@ def point(place, step):
 
 
 class Gate:
-    """Copies the script to all disks. Its ranks wait before they take the step after ``step``."""
+    """Copies the script to all disks. Its ranks wait before they take the step after ``step``.
 
-    def __init__(self, machines: Machines, script: str, *, step: int) -> None:
+    ``step_s``: makes steps longer. A new machine counts as training only when its steps have spanned two reports.
+    """
+
+    def __init__(self, machines: Machines, script: str, *, step: int, step_s: float = 0) -> None:
         self._machines = machines
         self._path = machines.shared_directory / f"gate-{step}"
         self._path.touch()
         for disk in machines.disks:
             copy_script(disk, script)
             with (disk / "faults.py").open("a") as file:
-                file.write(f"\nBOARD = {str(machines.shared_directory)!r}\n{_GATE_CODE}")
+                file.write(f"\nBOARD = {str(machines.shared_directory)!r}\nSTEP_S = {step_s}\n{_GATE_CODE}")
 
     def await_ranks(self, count: int) -> None:
         pattern = f"{self._path.name}-rank-*"
