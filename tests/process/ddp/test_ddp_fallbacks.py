@@ -310,7 +310,7 @@ LOOPS_OF_CHANGING_LENGTH = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("loop", LOOPS_OF_CHANGING_LENGTH)
-def test_resumed_epoch_keeps_its_own_length(loop: str, runner: Runner) -> None:
+def test_resumed_epoch_keeps_length(loop: str, runner: Runner) -> None:
     script = f"""{SETUP}
 import itertools
 loader, seen = torch.utils.data.DataLoader(range(20)), []
@@ -341,7 +341,7 @@ optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
     assert (ended.code, ended.err.count("Twice calls its closure several times")) == (0, 1), ended.err
 
 
-def test_wrapped_optimizer_whose_closure_cannot_be_tested_gets_warning(runner: Runner) -> None:
+def test_wrapped_optimizer_with_untestable_closure_gets_warning(runner: Runner) -> None:
     script = """
 class Scalars(torch.optim.SGD):
     def step(self, closure=None):
