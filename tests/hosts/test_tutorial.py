@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
 ]
-# Runs a command in a terminal whose keyboard is a named pipe.
+# Runs a command in a pseudo-terminal that reads its input from a named pipe.
 TERMINAL = "import os, pty, sys; os.dup2(os.open(sys.argv[1], os.O_RDWR), 0); pty.spawn(sys.argv[2:])"
 
 

@@ -50,7 +50,7 @@ class LazyAverage:
     stale_params: FlatVectors | None = None
     delay_compensation: float = 0.0
     scale: float = 1.0
-    # Cache: parameter index -> the sparse gradient of each source that is no LazyAverage.
+    # Cache: parameter index -> the sparse gradient of each source, except nested averages.
     sparse_gradients_by_param: dict[int, list[SparseGradient]] = field(default_factory=dict)
 
 

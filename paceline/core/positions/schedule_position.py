@@ -148,7 +148,7 @@ class RunSchedule:
             num_counted = position.num_lockstep_steps if position.is_in_lockstep else num_own
             num_included = loop.num_batches - loop.place_in_shard + num_counted
             if self._job.pace.averages_parameters and self._run_state.num_deaths[self._rank]:
-                # A replacement may train after the others have finished the epoch. They then add no batches.
+                # A restarted worker may be the last in the epoch. Expect no more batches from those that are done.
                 num_finished = 0 if position.is_in_lockstep else self._count_finished_workers(loader, position.epoch)
                 num_workers = max(num_workers - num_finished, 1)
         num_extra_steps = -(-position.batch_offset // position.batches_per_step)
