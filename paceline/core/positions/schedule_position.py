@@ -89,9 +89,6 @@ class RunSchedule:
         states = self._run_state.worker_state[: self._run_state.rank_limit]
         return sum(state != EXITED for state in states) if loader in self._leases else assignment.num_shards
 
-    def _count_finished_workers(self, loader: int, epoch: int) -> int:
-        return sum(count > epoch for count in self._run_state.finished_epochs(loader)[: self._run_state.rank_limit])
-
     def on_batch(self, loader: int) -> None:
         if (loop := self._loops.get(loader)) is not None:
             loop.num_batches += 1
@@ -135,7 +132,8 @@ class RunSchedule:
             if not 0 < loop.place_in_shard <= self.record.shard_counts(loader)[self._rank]:
                 self._commit_steps()
             position = self.record.complete_step(loader)
-            num_own = self.record.shard_counts(loader)[self._rank]
+            shard_counts = self.record.shard_counts(loader)
+            num_own = shard_counts[self._rank]
             # A replacement may be in an old shard, and a worker at the epoch's end has none.
             is_current = position.sharding == sharding_from_epoch_id(self._loaders[loader].position[0])
             count = num_workers if self._job.pace.is_synchronous and not loop.size.is_by_length else self._job.workers
@@ -147,10 +145,9 @@ class RunSchedule:
             # By the record, since an overlapped average ends at any time.
             num_counted = position.num_lockstep_steps if position.is_in_lockstep else num_own
             num_included = loop.num_batches - loop.place_in_shard + num_counted
-            if self._job.pace.averages_parameters and self._run_state.num_deaths[self._rank]:
-                # A restarted worker may be the last in the epoch. Expect no more batches from those that are done.
-                num_finished = 0 if position.is_in_lockstep else self._count_finished_workers(loader, position.epoch)
-                num_workers = max(num_workers - num_finished, 1)
+            if self._job.pace.averages_parameters and not position.is_in_lockstep:
+                # Workers that are ahead may leave the loop at any batch, and a scheduler cannot take a step back.
+                num_workers = max(num_workers - sum(count > num_own for count in shard_counts), 1)
         num_extra_steps = -(-position.batch_offset // position.batches_per_step)
         length = self._epoch_length(position, loop.size)
         loop.progress = EpochProgress(
