@@ -136,6 +136,7 @@ class ScriptLoader:
     initial_length: int | None = None  # the loader's length with the run's initial workers, if it has one
     is_initial_length_read: bool = False  # True if the script has called ``len(loader)`` before training
     num_batches_to_skip: int = 0  # batches that this worker trained on before it was restarted
+    was_left_before_restart: bool = False  # by ``break``, while other workers were still in this epoch
     grad_version_at_start: int = 0
     has_stepped_in_loop: bool = False
     steps_at_batch: int = 0  # the script's calls of ``optimizer.step()`` before its last real batch
@@ -194,6 +195,7 @@ class ScriptLoader:
     def end_loop(self) -> None:
         self.advance(LoaderEvent.LOOP_ENDED)
         self.was_open_at_last_step = False
+        self.was_left_before_restart = False
         self.epoch_override = None
 
 

@@ -418,7 +418,7 @@ class WorkerLoader(ABC):
         loader_id = self._loader_id
         epoch_tracker = self._epoch_tracker
         leases = self._lease_source
-        has_more = True
+        has_more = not self._record.was_left_before_restart
         while has_more:
             skipped = 0 if leases is not None else self._record.num_batches_to_skip
             self._num_fetched = skipped

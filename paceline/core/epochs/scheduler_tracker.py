@@ -96,7 +96,7 @@ class SchedulerTracker:
         # wait, since the others may be far ahead.
         target = run.start if is_first and self._has_followed_loop and batch == 1 else position
         if is_first:
-            self._has_trained_in_loop = run.has_worker_trained
+            self._has_trained_in_loop = run.has_worker_trained or num_before_restart > 0
             self._first_batch = batch
             self._batch_of_first_step = 0
             self._num_before_restart = num_before_restart

@@ -473,6 +473,9 @@ class ScriptLoopTracker:
             self._schedulers.follow_to_epoch_start()
 
     def on_loop_break(self, loader: int) -> None:
+        if (restorer := self.variable_restorer(loader)) is not None and restorer.num_batches_before_restart:
+            # Count the gradients from before the restart. Otherwise a ``break`` at the first batch looks like a peek.
+            self._grad_version_cache = (self._gradient_change_count() + 1, self._gradient_ids_and_versions())
         self._report_loop_end(loader, self.loop_calls.on_loop_break, exited_early=True)
 
     def _report_loop_end(
