@@ -53,4 +53,7 @@ def test_leftover_step_survives_kill(runner: Runner, pace: str, moment: str, vic
     assert (runner.cwd / "killed").is_symlink()
     (weight,) = {float(ended.log(rank).rpartition("weight ")[2].split()[0]) for rank in range(3)}
     if pace == "sync" and (moment, victim) != ("before", 0):  # else the dead worker's leftover batch is lost
-        assert weight == pytest.approx(1 - 4 * 0.01 * (15 / 3 + 13 / 2))
+        expected = [1 - 4 * 0.01 * (15 / 3 + 13 / 2)]
+        if (moment, victim) == ("after", 2):  # if it dies after its sum, it may take its next step alone
+            expected.append(expected[0] - 0.01 * (8 / 2 + 7 - 15 / 3))
+        assert weight in map(pytest.approx, expected)
