@@ -373,3 +373,42 @@ def test_chained_schedule_warns_in_resume_with_other_workers(runner):
     first = runner.run(SIZED, "--checkpoint-every", "19", "--steps", "19", args=["chained", "1"])
     ended = runner.paceline("resume", "--json", "--workers", "1", "--steps", "20", str(first.directory))
     assert ended.err.count("len(loader) has changed from 15 to 30, and chained") == 1
+
+
+# Worker 0 begins its loop only when worker 1 has got batch AWAITED.
+LATE_WORKER = """
+import os
+import sys
+
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+
+weight = torch.nn.Parameter(torch.zeros(()))
+run = paceline.init()
+optimizer, loader = run.wrap(torch.optim.SGD([weight], lr=0.1), DataLoader(torch.arange(12)))
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 5 * (len(loader) if "sized" in sys.argv else 6))
+while run.rank == 0 and not os.path.islink(os.environ["AWAITED"]):
+    os.sched_yield()
+for epoch in range(5):
+    for x in loader:
+        if str(x.item()) == os.environ["AWAITED"] and not os.path.islink(os.environ["AWAITED"]):
+            os.symlink("batch", os.environ["AWAITED"])
+        (weight * x).sum().backward()
+        optimizer.step()
+        schedule.step()
+print(schedule.last_epoch)
+"""
+
+
+@pytest.mark.parametrize(
+    "size", [pytest.param("sized", marks=pytest.mark.slow), pytest.param("fixed", marks=pytest.mark.long)]
+)
+def test_schedule_includes_first_epoch_in_which_resumed_worker_got_no_batch(runner: Runner, size: str) -> None:
+    options = "--workers 2 --pace async --checkpoint-every 4 --steps 7 --check-first-step off"
+    first = runner.start_run(LATE_WORKER, *options.split(), args=[size], AWAITED="9").end()
+    assert first.code == 0, first.err
+    resumed = runner.python("-m", "paceline", "resume", "--json", "--steps", "999", AWAITED="11")
+    assert resumed.code == 0, resumed.err
+    assert [resumed.log(rank).split()[-1] for rank in range(2)] == ["30", "30"]

@@ -457,7 +457,10 @@ class ScriptLoopTracker:
         self.has_trained |= self.loaders[loader].is_training
         epoch = self.counted_epoch(loader) + 1
         is_whole = not self.finished
+        schedule_start = self._loop_state.schedule_start
         is_step_expected = self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
+        if self._last_batch_is_real:  # not in a replayed epoch, whose schedulers will be restored
+            self._schedulers.register_unused_schedulers(loader, schedule_start)
         self._follow_schedule_to_epoch_start()
         self._schedulers.expect_call_after_loop()
         if is_whole and self.counted_epoch(loader) == epoch < UNSYNCED_EPOCH_BASE:
