@@ -110,17 +110,13 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 
-lot = random.Random(os.getpid())
-
 
 def may_die():
-    taken = f"lot-of-{os.getpid()}"  # only one for each process, which may come here again before it dies
-    if lot.random() < 0.02 and not os.path.exists(taken) and (left := sorted(os.listdir("lots"))):
-        try:
-            os.rename(f"lots/{left[0]}", taken)
-        except FileNotFoundError:
-            return
-        delay = lot.random() * 0.002
+    # A link, since a replaying script cannot change files. One for each process, which may come here again.
+    taken = f"lots/{os.getpid()}"
+    if random.SystemRandom().random() < 0.02 and not os.path.islink(taken) and len(os.listdir("lots")) < 10:
+        os.symlink("taken", taken)
+        delay = random.SystemRandom().random() * 0.002
         threading.Thread(target=lambda: (time.sleep(delay), os.kill(os.getpid(), signal.SIGKILL)), daemon=True).start()
 
 
@@ -153,8 +149,6 @@ print("decided", seen, flush=True)
 @pytest.mark.parametrize("pace", ["sync", "async", "quorum:2", "local:4"])
 def test_sums_agree_under_random_kills(pace: str, runner: Runner) -> None:
     (runner.cwd / "lots").mkdir()
-    for lot in range(10):
-        (runner.cwd / "lots" / str(lot)).touch()
     ended = runner.run(DYING, "--workers", "3", "--restarts", "99", "--pace", pace)
     assert sum("another takes its place" in event.get("text", "") for event in ended.events) > 5
     expected = [(66.0, 3 * epoch, 0.1 + 0.2) for epoch in range(60)]
