@@ -112,7 +112,7 @@ import paceline
 
 
 def may_die():
-    # A link, since a replaying script cannot change files. One for each process, which may come here again.
+    # At most ten kills, one per process. Record them as symlinks: a replay ignores renames and redirects writes.
     taken = f"lots/{os.getpid()}"
     if random.SystemRandom().random() < 0.02 and not os.path.islink(taken) and len(os.listdir("lots")) < 10:
         os.symlink("taken", taken)

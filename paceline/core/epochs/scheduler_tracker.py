@@ -121,28 +121,28 @@ class SchedulerTracker:
         """``position``: where new schedulers begin."""
         self._stop_following()  # also frees the schedulers that the script has dropped
         self._newest_scheduler_id = schedulers.newest_scheduler_id()
-        self._schedulers = self._find_steppable_schedulers()
+        self._schedulers = self._find_schedulers_without_metric()
         self._enter_epoch()
         for scheduler in self._schedulers:
-            self._register(scheduler, position, self._run.schedule_start, size)
+            self._init_progress(scheduler, position, self._run.schedule_start, size)
             self._patches.enter_context(schedulers.intercept_step(scheduler, partial(self._on_step, scheduler)))
 
-    def _find_steppable_schedulers(self) -> list[LRScheduler]:
+    def _find_schedulers_without_metric(self) -> list[LRScheduler]:
         return [*filter(schedulers.can_step_without_metric, schedulers.top_level_schedulers(self._find_schedulers()))]
 
-    def _register(self, scheduler: LRScheduler, position: int, epoch_start: int, size: ScheduleSize) -> None:
+    def _init_progress(self, scheduler: LRScheduler, position: int, epoch_start: int, size: ScheduleSize) -> None:
         progress = self._progress.setdefault(scheduler, SchedulerProgress(position, is_warm_up=True, size=self._size))
         if size.is_by_length and size.initial_length and not progress.is_per_batch:
             steps = int(getattr(scheduler, "last_epoch", 0))
             periodic = progress.periodic or PatternProgress(epoch_start, steps, steps, 0)
             self._progress[scheduler] = progress._replace(periodic=periodic._replace(length=size.initial_length))
 
-    def register_unused_schedulers(self, loader: int, epoch_start: int) -> None:
-        """A worker may get no batch in a scheduler's first epoch. The scheduler still begins in that epoch."""
+    def init_progress_after_empty_epoch(self, loader: int, epoch_start: int) -> None:
+        """If this worker got no batch in the epoch, tracks new schedulers from its start so that they catch up."""
         if not self._had_real_batch and epoch_start < self._run.schedule_start:
-            for scheduler in self._find_steppable_schedulers():
+            for scheduler in self._find_schedulers_without_metric():
                 if scheduler not in self._progress and not getattr(scheduler, "last_epoch", 0):
-                    self._register(scheduler, epoch_start, epoch_start, self._sizes.get(loader, ScheduleSize()))
+                    self._init_progress(scheduler, epoch_start, epoch_start, self._sizes.get(loader, ScheduleSize()))
 
     def _on_step(self, scheduler: LRScheduler, has_arguments: bool) -> bool:
         """Returns True if the script's call must have no further effect."""

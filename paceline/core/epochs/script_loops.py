@@ -460,7 +460,7 @@ class ScriptLoopTracker:
         schedule_start = self._loop_state.schedule_start
         is_step_expected = self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
         if self._last_batch_is_real:  # not in a replayed epoch, whose schedulers will be restored
-            self._schedulers.register_unused_schedulers(loader, schedule_start)
+            self._schedulers.init_progress_after_empty_epoch(loader, schedule_start)
         self._follow_schedule_to_epoch_start()
         self._schedulers.expect_call_after_loop()
         if is_whole and self.counted_epoch(loader) == epoch < UNSYNCED_EPOCH_BASE:
@@ -477,7 +477,7 @@ class ScriptLoopTracker:
 
     def on_loop_break(self, loader: int) -> None:
         if (restorer := self.variable_restorer(loader)) is not None and restorer.num_batches_before_restart:
-            # Count the gradients from before the restart. Otherwise a ``break`` at the first batch looks like a peek.
+            # This loop trained before the restart. Bump the gradient version so that it counts as an epoch.
             self._grad_version_cache = (self._gradient_change_count() + 1, self._gradient_ids_and_versions())
         self._report_loop_end(loader, self.loop_calls.on_loop_break, exited_early=True)
 

@@ -146,7 +146,7 @@ class RunSchedule:
             num_counted = position.num_lockstep_steps if position.is_in_lockstep else num_own
             num_included = loop.num_batches - loop.place_in_shard + num_counted
             if self._job.pace.averages_parameters and not position.is_in_lockstep:
-                # Workers that are ahead may leave the loop at any batch, and a scheduler cannot take a step back.
+                # Expect no more batches from workers that are ahead: they may ``break``, and schedulers cannot rewind.
                 num_workers = max(num_workers - sum(count > num_own for count in shard_counts), 1)
         num_extra_steps = -(-position.batch_offset // position.batches_per_step)
         length = self._epoch_length(position, loop.size)

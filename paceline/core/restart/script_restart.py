@@ -305,7 +305,7 @@ class ScriptRestart:
         loop_id = loader, 0, self._loops.loaders[loader].num_loops_by_epoch[0]
         return not self._loops.loaders.has_stepped_in_outer_loop and self.is_first_batch_peek(loop_id)
 
-    def is_snapshot_at_start_of(self, loader: int, epoch: int) -> bool:
+    def is_snapshot_at_epoch_start(self, loader: int, epoch: int) -> bool:
         saved = self.snapshot_to_restore
         return saved is not None and saved.loop_id == (loader, epoch, 0) and not saved.num_batches
 

@@ -168,7 +168,7 @@ class ScriptVariables(VariableHooks):
             record.num_batches_to_skip = skip - self.restart.start_restore(saved, loop, skip if rereads else 0)
         elif self.restart.is_first_batch_peek(loop.key):
             record.num_batches_to_skip = 0  # a peek at the first batch, as before the restart
-        elif is_real and record.is_training and self.restart.is_snapshot_at_start_of(loader, epoch + 1):
+        elif is_real and record.is_training and self.restart.is_snapshot_at_epoch_start(loader, epoch + 1):
             record.was_left_before_restart = True
             loop.is_real_training = False
         else:
