@@ -64,11 +64,11 @@ def assert_counts_are_right(ended: CommandResult) -> None:
 
 def train_and_rewind(runner: Runner, options: str, step: int, data: str = "tensor") -> CommandResult:
     options += " --workers 2" * ("--hosts" not in options)
-    options += " --checkpoint-every 8 --keep-checkpoints 99 --check-first-step off"
+    # It must be the first checkpoint: one that waits for an earlier write is replaced by the next.
+    options += f" --checkpoint-every {step} --keep-checkpoints 99 --check-first-step off"
     ended = runner.run(SCRIPT, *options.split(), args=[data])
     assert_counts_are_right(ended)
-    if not (ended.directory / f"checkpoints/step-{step:08}").exists():
-        pytest.skip(f"the run has left out the checkpoint of step {step}, as it may on a busy machine")
+    assert (ended.directory / f"checkpoints/step-{step:08}").exists(), ended.err
     for path in ended.directory.glob("checkpoints/step-*"):
         if int(path.name.removeprefix("step-")) > step:
             shutil.rmtree(path)
