@@ -201,7 +201,8 @@ def read_counts(ended: CommandResult, pace: str) -> list[float]:
         missing = json.loads((ended.directory / "missing.json").read_text())
         allowed = set()
         for path in ended.directory.glob("batches-*"):
-            batches = map(json.loads, path.read_text().splitlines()[-2 * period :])
+            whole_lines = path.read_text().split("\n")[:-1]  # a kill can cut the last one, before its step
+            batches = map(json.loads, whole_lines[-2 * period :])
             lost = [batch for batch in batches if any(each in missing for each in batch)][:period]
             allowed |= {tuple(each) for batch in lost for each in batch if each in missing}
         for _, sample in allowed:
