@@ -24,7 +24,12 @@ from paceline.config.conflicts import balance_conflict
 from paceline.core.advice.slow_network import SlowNetworkCheck
 from paceline.core.advice.straggler_report import straggler_advice
 from paceline.core.launcher.recorder import RunRecorder
-from paceline.core.launcher.resume_progress import last_recorded_step, missing_state_warning, restarted_epoch_warning
+from paceline.core.launcher.resume_progress import (
+    count_finished_steps,
+    last_recorded_step,
+    missing_state_warning,
+    restarted_epoch_warning,
+)
 from paceline.core.launcher.run_files import replace_or_overwrite
 from paceline.core.process.file_snapshot import job_fingerprint, salt_hashes
 from paceline.core.process.process_config import ProcessConfig
@@ -57,8 +62,8 @@ class RunReporter(RunRecorder):
         steps = None
         if documents is not None:
             after = last_recorded_step(documents["state"], job)
-            steps = documents["state"]["step"]
-            reduce_history.truncate_after_step(directory, steps)
+            steps = count_finished_steps(documents["state"], job)
+            reduce_history.truncate_after_step(directory, documents["state"]["step"])
         super().__init__(job, directory, records.put, argv, resume_step=steps)
         self.run_info.fingerprint = salt_hashes(job_fingerprint(config.file_snapshot))
         self._process_config = config

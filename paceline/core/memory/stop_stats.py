@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import math
+import struct
 
 from paceline.core.memory.journal import JournaledArray
 
 STOP_STATS_WORDS = 8
+_TOTAL_STEPS_INDEX = 2
+
+
+def total_steps_from_words(words: list[int]) -> int:
+    return int(struct.unpack("d", struct.pack("Q", words[_TOTAL_STEPS_INDEX]))[0])
 
 
 def _shared_float_property(index: int) -> property:
@@ -27,7 +33,7 @@ class EarlyStoppingStats:
 
     loss_sum = _shared_float_property(0)  # sum of loss x samples since the last check of the loss
     num_samples = _shared_float_property(1)
-    total_steps = _shared_float_property(2)  # sum of all workers' steps since the start of training
+    total_steps = _shared_float_property(_TOTAL_STEPS_INDEX)  # sum of all workers' steps since the start of training
     num_checks_without_improvement = _shared_float_property(3)
     # When the loss was last checked, encoded as epoch << 32 | step.
     last_check_epoch_and_step = _shared_float_property(6)

@@ -112,7 +112,7 @@ def data_state_dict(
             loader_state |= {"by_shard": reading >= READ_BY_SHARD, "grouped": reading == READ_BY_SHARD}
         loader_states.append(loader_state)
     job_state = {"workers": len(workers), "assign": job.assign, "seed": job.seed, "splits": job.split_batches}
-    job_state["per_step"] = job.batches_per_step
+    job_state |= {"per_step": job.batches_per_step, "initial_workers": job.workers}
     progress = {
         "loaders": loader_states,
         "accounts": run_state.early_stopping_stats.to_words(),

@@ -88,7 +88,7 @@ class AgentStarter:
         )
         self._tuner = RunTuner(job, table.min_workers)
         self._has_reported_lost_parameters = False
-        self._progress_counter = ProgressCounter(config.run_directory, 0 if resume is None else resume.step)
+        self._progress_counter = ProgressCounter(config.run_directory)
         ports, server_ports = worker_and_server_ports(
             job, self._reserved_port_sockets[: job.worker_limit + len(job.servers_elsewhere)]
         )

@@ -12,18 +12,19 @@ _METRICS_PER_POLL = 10_000  # reading this many records takes about 20 ms
 
 
 class ProgressCounter:
-    """Counts the run's steps and samples. Reads the metrics up to ``resume_step`` in chunks, so that a failover need
+    """Counts the run's steps and samples. Reads the metrics from before a resume in chunks, so that a failover need
     not wait for the whole file."""
 
-    def __init__(self, run_directory: Path, resume_step: int) -> None:
+    def __init__(self, run_directory: Path) -> None:
         metrics = read_records(run_directory / "metrics.jsonl", Metric)
-        self._earlier_metrics = takewhile(lambda metric: metric.step <= resume_step, metrics)
-        self._resume_step = resume_step
+        self._earlier_metrics = takewhile(lambda metric: metric.step <= self._resume_step, metrics)
+        self._resume_step = 0
         self._samples_before_resume = 0
         self._progress_since_resume: TrainingProgress | None = None
 
     def add_record(self, record: Record) -> None:
         if isinstance(record, Started):
+            self._resume_step = record.step
             self._progress_since_resume = TrainingProgress(self._resume_step, 0)
         elif isinstance(record, Metric) and (progress := self._progress_since_resume) is not None:
             self._progress_since_resume = TrainingProgress(record.step, progress.samples + max(record.samples, 1))

@@ -16,8 +16,8 @@ from paceline.starters.agent.progress_counter import ProgressCounter
 def test_progress_counts_each_step_once_and_is_never_partial(tmp_path: Path, resume_step: int) -> None:
     metrics = [Metric(step, 1, 0.0, None, 8, 0.1, 0.0, 0.0) for step in range(1, resume_step + 4)]
     (tmp_path / "metrics.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(metrics))
-    counter = ProgressCounter(tmp_path, resume_step)
+    counter = ProgressCounter(tmp_path)
     assert counter.poll() is None
-    for record in (Started("", []), *metrics[resume_step:]):
+    for record in (Started("", [], resume_step), *metrics[resume_step:]):
         counter.add_record(record)
     assert {counter.poll() for _ in range(10)} - {None} == {TrainingProgress(len(metrics), 8 * len(metrics))}
