@@ -60,11 +60,14 @@ def main() -> int:
         begun_s = time.monotonic()
         while any(died[role] < given.kills for role in roles) and wrong < ENOUGH:
             jobs += 1
-            found, deaths = run_with_kills(way, seed=jobs)
+            directory = Path(tempfile.mkdtemp(prefix="paceline-soak-"))
+            found, deaths = run_with_kills(directory, way, seed=jobs)
             died += deaths
             if found:
                 wrong += 1
-                print(f"  {way}: job {jobs}: {found}", flush=True)
+                print(f"  {way}: job {jobs}: {found}\n  its run is kept in {directory}", flush=True)
+            else:
+                shutil.rmtree(directory)
         bad += wrong
         took_s = time.monotonic() - begun_s
         killed = ", ".join(f"{died[role]} {role}s" for role in (*roles, "launcher"))
@@ -101,37 +104,37 @@ def compare_hashes(seeds: range) -> int:
     return wrong
 
 
-def run_with_kills(way: str, seed: int) -> tuple[str, Counter[str]]:
+def run_with_kills(directory: Path, way: str, seed: int) -> tuple[str, Counter[str]]:
     """What is wrong with a job, if anything; how many of its processes died, by role."""
-    with tempfile.TemporaryDirectory() as directory:
-        runner = Runner(Path(directory))
-        try:
-            given = ["--workers", "3", "--checkpoint-every", "50", *way.split()]
-            launchers = 0
-            ended = kills.run(
-                runner,
-                *given,
-                samples=SAMPLES,
-                epochs=EPOCHS,
-                kills=KILLS_PER_JOB,
-                chance=0.02,
-                seed=seed,
-                launcher=True,
-                scale_servers="--servers" in way,
-            )
-            while ended.code == -signal.SIGKILL:
-                launchers += 1
-                ended = runner.paceline("resume", "--json", str(ended.directory))
-            deaths = Counter(str(event["role"]) for event in ended.events if event.get("kind") == "died")
-            deaths["launcher"] = launchers
-            if ended.code:
-                return f"exit {ended.code}: {ended.err[-2000:]}", deaths
-            counts = kills.read_counts(ended, way.split()[1])
-            return "" if counts == [EPOCHS] * SAMPLES else f"{sum(c != EPOCHS for c in counts)} counts are off", deaths
-        except AssertionError as error:
-            return str(error)[-2000:], Counter()
-        finally:
-            runner.close()
+    runner = Runner(directory)
+    try:
+        # The launcher is killed only after a checkpoint, whose interval counts periods at async:H.
+        given = ["--workers", "3", "--checkpoint-every", "10" if "async:" in way else "50", *way.split()]
+        launchers = 0
+        ended = kills.run(
+            runner,
+            *given,
+            samples=SAMPLES,
+            epochs=EPOCHS,
+            kills=KILLS_PER_JOB,
+            chance=0.02,
+            seed=seed,
+            launcher=True,
+            scale_servers="--servers" in way,
+        )
+        while ended.code == -signal.SIGKILL:
+            launchers += 1
+            ended = runner.paceline("resume", "--json", str(ended.directory))
+        deaths = Counter(str(event["role"]) for event in ended.events if event.get("kind") == "died")
+        deaths["launcher"] = launchers
+        if ended.code:
+            return f"exit {ended.code}: {ended.err[-2000:]}", deaths
+        counts = kills.read_counts(ended, way.split()[1])
+        return "" if counts == [EPOCHS] * SAMPLES else f"{sum(c != EPOCHS for c in counts)} counts are off", deaths
+    except AssertionError as error:
+        return str(error)[-2000:], Counter()
+    finally:
+        runner.close()
 
 
 if __name__ == "__main__":
