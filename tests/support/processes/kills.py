@@ -6,6 +6,8 @@ What it is worth: whoever dies, whenever, every sample counts exactly once an ep
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from pathlib import Path
 
 from tests.support.processes.runner import CommandResult, Runner
 
@@ -179,7 +181,7 @@ OVERLAP_SCRIPT = AVERAGED_SCRIPT.replace(
     "        draw_lots()\n",
     """\
         with open(run.directory / f"batches-{os.getpid()}", "a") as file:
-            print([[epoch, number] for number in numbers.tolist()], file=file)
+            print([run.rank, run.step, [[epoch, number] for number in numbers.tolist()]], file=file)
         draw_lots()
 """,
 ).replace(
@@ -192,6 +194,19 @@ if run.is_main:
 )
 
 
+def _read_batches_before_deaths(directory: Path, period: int) -> Iterator[list[list[list[int]]]]:
+    """Yields each dead worker's last two periods. After a resume, they may begin in an earlier process of its rank."""
+    paths = sorted(directory.glob("batches-*"), key=lambda path: path.stat().st_mtime_ns)
+    earlier = {}
+    for path in paths:
+        whole_lines = path.read_text().split("\n")[:-1]  # a kill can cut the last one, before its step
+        if records := [json.loads(line) for line in whole_lines]:
+            rank, first_step, _ = records[0]
+            inherited = [earlier.get((rank, step), []) for step in range(first_step - period, first_step)]
+            yield [*inherited, *(batch for _, _, batch in records)][-2 * period :]
+            earlier |= {(rank, step): batch for _, step, batch in records}
+
+
 def read_counts(ended: CommandResult, pace: str) -> list[float]:
     """Returns in how many epochs each sample has counted once. At ``overlap:H``, a death may cost H of that worker's
     batches, which come before the H or fewer that are trained again. These count too."""
@@ -200,9 +215,7 @@ def read_counts(ended: CommandResult, pace: str) -> list[float]:
         period = int(pace.split(":")[1])
         missing = json.loads((ended.directory / "missing.json").read_text())
         allowed = set()
-        for path in ended.directory.glob("batches-*"):
-            whole_lines = path.read_text().split("\n")[:-1]  # a kill can cut the last one, before its step
-            batches = map(json.loads, whole_lines[-2 * period :])
+        for batches in _read_batches_before_deaths(ended.directory, period):
             lost = [batch for batch in batches if any(each in missing for each in batch)][:period]
             allowed |= {tuple(each) for batch in lost for each in batch if each in missing}
         for _, sample in allowed:
