@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from torch import nn
+from torch import linalg, nn
 
 from paceline.core.data.fingerprint import fingerprint_of_batch
 
@@ -26,9 +26,11 @@ class DuplicateGradientCheck:
         if self._is_done:
             return
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
+        # A fingerprint covers only some rows, which in a large embedding table may all be zero.
+        norms = tuple(float(linalg.vector_norm(gradient.detach())) for gradient in gradients)
         # Skip all-zero gradients, as from a batch without a reward: they would be equal on all workers.
-        if any(map(bool, (gradient.any() for gradient in gradients))):
-            self._gradient_fingerprints.append(fingerprint_of_batch(gradients))
+        if any(norms):
+            self._gradient_fingerprints.append(hash((fingerprint_of_batch(gradients), norms)))
         if len(self._gradient_fingerprints) == _NUM_HASHED_STEPS:
             self._report_fingerprint(hash(tuple(self._gradient_fingerprints)) & 2**62 - 1)
             self._is_done = True
