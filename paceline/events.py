@@ -86,8 +86,8 @@ class RunInfo(msgspec.Struct, kw_only=True):
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):
-    """Event: all processes have started, and the workers are running the user's script. ``step``: the step of the
-    checkpoint from which they continue; 0 in a new run."""
+    """Event: all processes have started, and the workers are running the user's script. ``step``: the number of steps
+    finished before the resume; 0 in a new run."""
 
     directory: str
     processes: list[Process]

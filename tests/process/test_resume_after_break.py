@@ -64,7 +64,7 @@ def assert_counts_are_right(ended: CommandResult) -> None:
 
 def train_and_rewind(runner: Runner, options: str, step: int, data: str = "tensor") -> CommandResult:
     options += " --workers 2" * ("--hosts" not in options)
-    # It must be the first checkpoint: one that waits for an earlier write is replaced by the next.
+    # Save no checkpoint before this step: while one is being written, the run may drop the next.
     options += f" --checkpoint-every {step} --keep-checkpoints 99 --check-first-step off"
     ended = runner.run(SCRIPT, *options.split(), args=[data])
     assert_counts_are_right(ended)

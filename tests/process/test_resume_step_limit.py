@@ -9,7 +9,7 @@ from tests.support.released_version import Release
 
 PERIOD = 4
 
-# The weight counts the batches of all workers.
+# Each batch adds 1 to the weight, so its final value is the total number of batches.
 SCRIPT = """
 import sys
 

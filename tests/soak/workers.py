@@ -108,7 +108,7 @@ def run_with_kills(directory: Path, way: str, seed: int) -> tuple[str, Counter[s
     """What is wrong with a job, if anything; how many of its processes died, by role."""
     runner = Runner(directory)
     try:
-        # The launcher is killed only after a checkpoint, whose interval counts periods at async:H.
+        # Launcher kills need an early checkpoint. At async:H, --checkpoint-every counts H steps as one.
         given = ["--workers", "3", "--checkpoint-every", "10" if "async:" in way else "50", *way.split()]
         launchers = 0
         ended = kills.run(

@@ -13,7 +13,7 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.missing_workers import missing_workers_warning, read_missing_workers
 from paceline.core.checkpoint.part_positions import find_misplaced_ranks
 from paceline.core.memory.run_state import RunState
-from paceline.core.memory.stop_stats import total_steps_from_words
+from paceline.core.memory.stop_stats import decode_total_steps
 from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
 from paceline.core.positions.position_record import restore_positions
 from paceline.core.positions.stream_logs import has_epoch_begun
@@ -33,11 +33,11 @@ def last_recorded_step(state: dict[str, Any], job: Job) -> int:
 
 
 def count_finished_steps(state: dict[str, Any], job: Job) -> int:
-    """Counts as ``--steps`` and the metrics do. At ``async:H``, the checkpoint's own step counts periods instead."""
+    """Returns the step count for ``--steps`` and metrics. At ``async:H``, ``state["step"]`` counts H steps as one."""
     saved_pace = parse_pace(state["pace"])
     if saved_pace.applies_on_arrival and saved_pace.local_steps > 1 and job.pace.applies_on_arrival:
         workers: int = state.get("initial_workers", state["workers"])  # version 0.6.0 has not saved it
-        return total_steps_from_words(state["accounts"]) // workers
+        return decode_total_steps(state["accounts"]) // workers
     return int(state["step"])
 
 

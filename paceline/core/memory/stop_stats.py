@@ -11,7 +11,7 @@ STOP_STATS_WORDS = 8
 _TOTAL_STEPS_INDEX = 2
 
 
-def total_steps_from_words(words: list[int]) -> int:
+def decode_total_steps(words: list[int]) -> int:
     return int(struct.unpack("d", struct.pack("Q", words[_TOTAL_STEPS_INDEX]))[0])
 
 

@@ -195,7 +195,7 @@ if run.is_main:
 
 
 def _read_batches_before_deaths(directory: Path, period: int) -> Iterator[list[list[list[int]]]]:
-    """Yields each dead worker's last two periods. After a resume, they may begin in an earlier process of its rank."""
+    """Yields each dead worker's last ``2 * period`` batches, including those of its rank from before a resume."""
     paths = sorted(directory.glob("batches-*"), key=lambda path: path.stat().st_mtime_ns)
     earlier = {}
     for path in paths:
