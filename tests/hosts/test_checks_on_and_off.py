@@ -1,0 +1,103 @@
+"""A run computes the same bits with and without the checks that fork a worker, on every route of the gradients."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.hosts.machines import Machines, start_machines
+from tests.support.hosts.namespaces import unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.long,
+    pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
+]
+
+# The checks fork before epochs 1, 3 and 6. From 128 KiB on, a model sends gradients during backward.
+SCRIPT = """
+import hashlib, json, os, sys
+import torch, paceline
+from torch import nn
+from paceline.extensions.first_step import input_reporter
+
+kind, check, board = sys.argv[1:]
+epoch, fork_epochs = 0, set()
+if check == "off":
+    input_reporter._SAMPLES_TIMEOUT_S = 0  # the comparison of data sets has no option
+run = paceline.init()
+torch.manual_seed(0)
+width = 2100 if kind == "large" else 256
+first = nn.Embedding(500, width, sparse=kind == "sparse")
+model = nn.Sequential(first, nn.Linear(width, width), nn.ReLU(), nn.Dropout(0.1), nn.Linear(width, 1))
+model.to(torch.bfloat16 if kind == "bfloat16" else torch.float32)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0 if kind == "sparse" else 0.9)
+loader = torch.utils.data.DataLoader(torch.randint(500, (120,)), batch_size=4 if kind != "large" else 30, shuffle=True)
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+os.register_at_fork(after_in_parent=lambda: fork_epochs.add(epoch))
+for epoch in range(1, 8):
+    for numbers in loader:
+        optimizer.zero_grad()
+        (model(numbers)[:, 0] - numbers.sin()).square().mean().backward()
+        if kind == "clipped":
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+weights = torch.cat([value.flatten().float() for value in model.state_dict().values()])
+result = {"weights": hashlib.sha256(weights.numpy()).hexdigest(), "fork_epochs": sorted(fork_epochs)}
+assert weights.isfinite().all()
+json.dump(result, open(f"{board.removeprefix('at:')}/{check}-{run.rank}.json", "w"))
+"""
+
+# The number of workers on each host, the kind of model, and the run's options.
+ROUTES = {
+    "mirror": ((1, 1), "dense", ""),
+    "mirror_with_clipping": ((1, 1), "clipped", ""),
+    "mirror_of_two_workers": ((2, 2), "dense", ""),
+    "mirror_of_large_model": ((1, 1), "large", ""),
+    "mirror_of_batches": ((1, 1), "dense", "--batches-per-step 2"),
+    "mirror_with_sparse_rows": ((1, 1), "sparse", ""),
+    "reducers": ((1, 1, 1), "dense", ""),
+    "reducers_with_codec": ((1, 1), "dense", "--codec int8"),
+    "reducers_with_sparse_rows": ((1, 1, 1), "sparse", ""),
+    "schedule": ((1, 1, 1, 1, 1), "dense", ""),
+    "star_of_16_bits": ((1, 1, 1), "bfloat16", ""),
+    "star_with_server": ((1, 1), "dense", "--servers 1"),
+    "local_steps": ((1, 1), "dense", "--pace local:5"),
+    "overlapped_local_steps": ((1, 1), "dense", "--pace overlap:5"),
+    "shared_memory": ((2,), "dense", ""),
+    "shared_memory_with_large_model": ((2,), "large", ""),
+    "shared_memory_with_sparse_rows": ((2,), "sparse", ""),
+    "shared_memory_with_server": ((2,), "dense", "--servers 1"),
+    "process_groups": ((2,), "dense", "--env PACELINE_GROUPS=gloo"),
+}
+
+
+@pytest.mark.parametrize("route", [pytest.param(r, marks=[pytest.mark.slow] * (r == "mirror")) for r in ROUTES])
+def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path) -> None:
+    if why := unavailable_reason():
+        pytest.skip(why)
+    workers_by_host, kind, options = ROUTES[route]
+    with start_machines(len(workers_by_host), tmp_path) as machines:
+        machines.write("train.py", SCRIPT)
+        names = ["localhost", *(host.address for host in machines.hosts[1:])]
+        hosts = ",".join(f"{name}:{count}" for name, count in zip(names, workers_by_host, strict=True))
+        where = ("--hosts", hosts) if len(names) > 1 else ("--workers", str(workers_by_host[0]))
+        checked, unchecked = (train(machines, *where, *options.split(), kind=kind, check=c) for c in ("warn", "off"))
+
+    assert len(checked) == len(unchecked) == sum(workers_by_host)
+    assert len({result["weights"] for result in checked + unchecked}) == 1
+    assert set(checked[0]["fork_epochs"]) >= ({1} if "--pace" in options else {1, 3, 6})
+    assert not any(result["fork_epochs"] for result in unchecked)
+
+
+def train(machines: Machines, *options: str, kind: str, check: str) -> list[dict]:
+    """Returns each worker's result, by rank."""
+    arguments = ("train.py", kind, check, f"at:{machines.shared_directory}")
+    ended = machines.paceline(0, "run", *options, "--check-first-step", check, *arguments).end()
+    assert ended.code == 0, ended.err
+    assert ("first step as in one process" in ended.out + ended.err) == (check != "off"), ended.err
+    return [json.loads(path.read_text()) for path in sorted(machines.shared_directory.glob(f"{check}-*.json"))]
