@@ -11,6 +11,7 @@ import mmap
 import os
 import shutil
 import tempfile
+import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -126,14 +127,15 @@ def _allocate_ranges(fd: int, name: str, ranges: Sequence[tuple[int, int]], tota
 
 
 def attach(fd: int) -> memoryview:
-    """Maps the whole segment, readable and writable. The descriptor may be closed afterwards. Raises HostError."""
+    """Maps the whole segment, readable and writable. The descriptor may be closed afterwards: the mapping keeps a
+    duplicate, with which a fork can make it private (``unshare_resources.py``). Raises HostError."""
     size_bytes = os.fstat(fd).st_size
     try:
-        return (
-            memoryview(mmap.mmap(fd, size_bytes))
-            if size_bytes < HUGE_PAGE_BYTES
-            else map_huge_page_aligned(fd, size_bytes)
-        )
+        if size_bytes < HUGE_PAGE_BYTES:
+            return memoryview(mmap.mmap(fd, size_bytes))
+        memory = map_huge_page_aligned(fd, size_bytes)
+        weakref.finalize(memory.obj, os.close, os.dup(fd)).atexit = False
+        return memory
     except OSError as error:
         raise HostError(
             f"{_format_mb(size_bytes)} of shared memory could not be mapped: {error.strerror}",

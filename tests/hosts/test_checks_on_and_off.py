@@ -32,10 +32,10 @@ if check == "off":
 run = paceline.init()
 torch.manual_seed(0)
 width = 2100 if kind == "large" else 256
-first = nn.Embedding(500, width, sparse=kind == "sparse")
+first = paceline.Embedding(width, admit=2) if kind == "rows" else nn.Embedding(500, width, sparse=kind == "sparse")
 model = nn.Sequential(first, nn.Linear(width, width), nn.ReLU(), nn.Dropout(0.1), nn.Linear(width, 1))
 model.to(torch.bfloat16 if kind == "bfloat16" else torch.float32)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0 if kind == "sparse" else 0.9)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0 if kind in ("sparse", "rows") else 0.9)
 loader = torch.utils.data.DataLoader(torch.randint(500, (120,)), batch_size=4 if kind != "large" else 30, shuffle=True)
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 os.register_at_fork(after_in_parent=lambda: fork_epochs.add(epoch))
@@ -46,7 +46,10 @@ for epoch in range(1, 8):
         if kind == "clipped":
             nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()
-weights = torch.cat([value.flatten().float() for value in model.state_dict().values()])
+run.barrier()
+with torch.no_grad():
+    values = [first.eval()(torch.arange(500)), *model[1:].parameters()]
+    weights = torch.cat([value.flatten().float() for value in values])
 result = {"weights": hashlib.sha256(weights.numpy()).hexdigest(), "fork_epochs": sorted(fork_epochs)}
 assert weights.isfinite().all()
 json.dump(result, open(f"{board.removeprefix('at:')}/{check}-{run.rank}.json", "w"))
@@ -68,20 +71,23 @@ ROUTES = {
     "star_with_server": ((1, 1), "dense", "--servers 1"),
     "local_steps": ((1, 1), "dense", "--pace local:5"),
     "overlapped_local_steps": ((1, 1), "dense", "--pace overlap:5"),
+    "embedding_servers": ((1, 1), "rows", ""),
     "shared_memory": ((2,), "dense", ""),
     "shared_memory_with_large_model": ((2,), "large", ""),
     "shared_memory_with_sparse_rows": ((2,), "sparse", ""),
     "shared_memory_with_server": ((2,), "dense", "--servers 1"),
-    "process_groups": ((2,), "dense", "--env PACELINE_GROUPS=gloo"),
+    "process_groups": ((2,), "dense", ""),
 }
 
 
 @pytest.mark.parametrize("route", [pytest.param(r, marks=[pytest.mark.slow] * (r == "mirror")) for r in ROUTES])
-def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path) -> None:
+def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path, monkeypatch) -> None:
     if why := unavailable_reason():
         pytest.skip(why)
     workers_by_host, kind, options = ROUTES[route]
-    with start_machines(len(workers_by_host), tmp_path) as machines:
+    if route == "process_groups":
+        monkeypatch.setenv("PACELINE_GROUPS", "gloo")
+    with start_machines(len(workers_by_host), tmp_path, variables="PACELINE_GROUPS") as machines:
         machines.write("train.py", SCRIPT)
         names = ["localhost", *(host.address for host in machines.hosts[1:])]
         hosts = ",".join(f"{name}:{count}" for name, count in zip(names, workers_by_host, strict=True))
@@ -97,7 +103,11 @@ def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path) -> N
 def train(machines: Machines, *options: str, kind: str, check: str) -> list[dict]:
     """Returns each worker's result, by rank."""
     arguments = ("train.py", kind, check, f"at:{machines.shared_directory}")
-    ended = machines.paceline(0, "run", *options, "--check-first-step", check, *arguments).end()
+    options += ("--check-first-step", check, "--run-dir", f"runs/{check}")
+    ended = machines.paceline(0, "run", *options, *arguments).end()
     assert ended.code == 0, ended.err
-    assert ("first step as in one process" in ended.out + ended.err) == (check != "off"), ended.err
+    events = (machines.disks[0] / "runs" / check).glob("*/events.jsonl")
+    text = "".join(path.read_text() for path in events)
+    assert ("first step as in one process" in text) == (check != "off"), text
+    assert "not compared" not in text
     return [json.loads(path.read_text()) for path in sorted(machines.shared_directory.glob(f"{check}-*.json"))]

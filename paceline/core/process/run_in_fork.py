@@ -1,7 +1,8 @@
 """Runs code in a forked copy of this process, so that it cannot change this process's attributes, buffers or RNGs.
 
-The child either runs one function (``call_in_fork``, ``fork_and_run``), or continues the script
-(``forked_script_copy``, ``fork_with_pipe``).
+The child of a check either runs one function (``call_in_fork``), or continues the script (``forked_script_copy``). It
+first loses its shared memory, sockets and pipes, so it cannot change the run either. The child of ``fork_and_run``
+keeps them, since it takes part in training.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from paceline.errors import ConfigError
 from paceline.system.prctl import die_with_parent
 from paceline.system.process_stats import measure_activity
 from paceline.system.system_calls import memfd_create
+from paceline.system.unshare_resources import reopen_files_privately, unshare_resources
 
 _PROC_DIRECTORY = Path("/proc")
 _LIBGOMP_PATTERN = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # finds libgomp's path in /proc/self/maps
@@ -72,17 +74,15 @@ def call_in_fork(work: Callable[[], T], idle_timeout_s: float = IDLE_TIMEOUT_S) 
 
     def run_and_send() -> None:
         _raise_oom_score()
-        null_fd = os.open(os.devnull, os.O_WRONLY)  # hides what the script prints
-        os.dup2(null_fd, 1)
-        os.dup2(null_fd, 2)
         try:
+            unshare_resources(kept_fds=[sender.fileno()])
             sender.send((work(), None))
         except ConfigError as error:
             sender.send((None, error))
         except BaseException as error:  # noqa: BLE001  the user's script may raise anything
             sender.send((None, ForkFailedError(traceback.format_exception_only(error)[-1].strip())))
 
-    pid = fork_and_run(run_and_send)
+    pid = fork_and_run(run_and_send, tie_to_parent=die_with_parent)
     sender.close()
     try:
         timer = _IdleTimer(pid)
@@ -105,12 +105,12 @@ def call_in_fork(work: Callable[[], T], idle_timeout_s: float = IDLE_TIMEOUT_S) 
     return typed_result
 
 
-def fork_and_run(work: Callable[[], object]) -> int:
+def fork_and_run(work: Callable[[], object], *, tie_to_parent: Callable[[int], None] = exit_with_process) -> int:
     """Forks a process that only runs ``work``, and returns its PID. The forked process ends with this process."""
     rng_state = random.getstate()
     sys.stdout.flush()
     sys.stderr.flush()
-    if pid := _fork(exit_with_process):
+    if pid := _fork(tie_to_parent):
         return pid
     try:
         random.setstate(rng_state)  # undoes Python's reseeding after a fork
@@ -169,9 +169,11 @@ def forked_script_copy() -> Iterator[ScriptFork]:
     global _failure_reason_fd
     directory = tempfile.mkdtemp(prefix="paceline-")
     reason_fd = memfd_create("paceline-reason")
-    pid, pipe_fd = fork_with_pipe()
+    pid, pipe_fd = _fork_with_pipe()
     if not pid:
         _failure_reason_fd = reason_fd
+        with exit_if_isolation_fails():
+            unshare_resources(kept_fds=[pipe_fd, reason_fd])
         yield ScriptFork(pid, pipe_fd, directory, reason_fd)
         return
     try:
@@ -181,6 +183,26 @@ def forked_script_copy() -> Iterator[ScriptFork]:
         os.close(pipe_fd)
         os.close(reason_fd)
         shutil.rmtree(directory, ignore_errors=True)
+
+
+def fork_script_copy_again() -> tuple[int, int]:
+    """Forks the child of ``forked_script_copy``. Returns the PID, or 0 in the new process, and this process's end of a
+    pipe between them. Every such fork starts reading its files at the same positions."""
+    assert is_script_copy()
+    pid, pipe_fd = _fork_with_pipe()
+    if not pid:
+        with exit_if_isolation_fails():
+            reopen_files_privately(kept_fds=[_failure_reason_fd])
+    return pid, pipe_fd
+
+
+@contextmanager
+def exit_if_isolation_fails() -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:  # noqa: BLE001  the copy must never act as the worker
+        why = error.strerror if isinstance(error, OSError) else repr(error)
+        exit_fork_with_reason(f"a copy of the worker cannot be isolated: {why}", has_isolation_failed=True)
 
 
 def is_script_copy() -> bool:
@@ -197,7 +219,7 @@ def exit_fork_with_reason(reason: str, *, has_isolation_failed: bool = False) ->
         os._exit(1)
 
 
-def fork_with_pipe() -> tuple[int, int]:
+def _fork_with_pipe() -> tuple[int, int]:
     """Forks this process. Returns the PID, or 0 in the new process, and this process's end of a pipe between them.
     The parent must not train until the new process has ended."""
     receiver, sender = os.pipe()

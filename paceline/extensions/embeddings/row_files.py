@@ -50,10 +50,7 @@ class RowDirectory:
     def open_in_memory(self, name: str) -> MappedFile:
         try:
             if self.path is None and HAS_MEMORY_FILES:
-                # The name is unique, because an isolated fork of the script finds each mapping's descriptor by name.
-                return MappedFile(
-                    memfd_create(f"embedding-{name}-{os.urandom(6).hex()}"), self._disk_path, is_sparse=True
-                )
+                return MappedFile(memfd_create(f"embedding-{name}"), self._disk_path, is_sparse=True)
             self._ask_supervisor(name)
             return MappedFile(self._open_descriptor(name), self._disk_path, is_sparse=bool(self._supervisor_socket))
         except OSError as error:

@@ -31,7 +31,7 @@ from paceline.core.process.run_in_fork import (
     CRASH_REASON,
     ScriptFork,
     exit_fork_with_reason,
-    fork_with_pipe,
+    fork_script_copy_again,
     forked_script_copy,
 )
 from paceline.core.steps.worker_progress import WorkerProgress
@@ -71,7 +71,6 @@ from paceline.extensions.first_step.half_batches import (
     has_unequal_sample_lengths,
     iter_selected_batches,
 )
-from paceline.extensions.first_step.unshare_resources import reopen_files_privately
 from paceline.extensions.first_step.warning_texts import WarningText, build_warning_text
 from paceline.paces import Sync
 
@@ -539,9 +538,8 @@ def _sketch_gradients_in_fork(
     """Forks a copy of this process in which the script continues with ``selection`` of its batch. Returns the gradients
     that the copy has computed, or None if it took no optimizer step. Raises _ResumeScriptInFork in the copy.
     """
-    pid, pipe = fork_with_pipe()
+    pid, pipe = fork_script_copy_again()
     if not pid:
-        reopen_files_privately()  # so that every copy starts reading at the same file offsets
         raise _ResumeScriptInFork(selection, freeze_batch_norm, pipe, second_step)
     with open(pipe, "rb") as reader:
         data = reader.read()

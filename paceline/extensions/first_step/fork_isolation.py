@@ -1,14 +1,13 @@
 """Isolates a forked copy of a worker, so that the script changes nothing outside of that process.
 
-Inherited files and memory become private; inherited sockets and pipes are disconnected. Before an action that cannot be
-isolated, such as sending a request, the copy exits and reports the reason.
+The fork has already lost what it inherited (``system/unshare_resources.py``). This module restricts what it opens anew.
+Before an action that cannot be isolated, such as sending a request, the copy exits and reports the reason.
 """
 
 from __future__ import annotations
 
 import atexit
 import os
-import socket
 import stat
 import sys
 import traceback
@@ -18,16 +17,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from paceline.core.patches import patch_list
-from paceline.core.process.run_in_fork import ScriptFork, exit_fork_with_reason
-from paceline.extensions.first_step.unshare_resources import (
-    is_reopenable,
-    reopen_files_privately,
-    stat_open_descriptors,
-    unshare_mappings,
-)
+from paceline.core.process.run_in_fork import ScriptFork, exit_fork_with_reason, exit_if_isolation_fails
 from paceline.system.filesystem_sandbox import forbid_tcp, mount_overlays, restrict_writes
 
-# A forked copy may connect to the embedding servers, since it only reads from them.
+# A forked copy may connect to the embedding servers, since its ``EmbeddingClient`` sends only reads.
 _EMBEDDING_SOCKETS_MODULE = "paceline.extensions.embeddings.servers.server_sockets"
 
 
@@ -38,13 +31,8 @@ def isolate_fork(fork: ScriptFork, *, allow_writes: bool, uses_embedding_servers
     it may write only in its own directory. ``uses_embedding_servers``: True if it needs embedding servers, which may be
     on other hosts.
     """
-    try:
-        _disconnect_inherited_fds(fork.pipe_fd)
-        unshare_mappings()
-        reopen_files_privately()
+    with exit_if_isolation_fails():
         _isolate_file_writes(fork.scratch_directory, allow_writes=allow_writes)
-    except OSError as error:
-        exit_fork_with_reason(f"a copy of the worker cannot be isolated: {error.strerror}", has_isolation_failed=True)
     # Otherwise a DataLoader iterator that is dropped in this fork would stop the real worker's loader processes.
     patch_list.ISOLATED_COPY.replace("python_exit_status", True)
     atexit.register(_exit_fork_at_script_end)  # runs first, so the script's own exit handlers do not run
@@ -58,22 +46,6 @@ def exit_fork_with_error(error: BaseException) -> NoReturn:
     """Exits this forked copy, and reports the script's exception as the reason."""
     text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
     exit_fork_with_reason(f"a copy of the script raised {text}")
-
-
-def _disconnect_inherited_fds(keep_fd: int) -> None:
-    """Redirects output, pipes and most devices to /dev/null, and sockets to an unused socket; ``keep_fd`` stays open.
-    Otherwise this fork could read input or batches that are meant for the real worker.
-    """
-    inherited = stat_open_descriptors()
-    null = os.open(os.devnull, os.O_RDWR)
-    near, far = socket.socketpair()
-    for fd, status in inherited.items():
-        if stat.S_ISSOCK(status.st_mode):
-            os.dup2(near.fileno(), fd)
-        elif fd in (1, 2) or not (fd == keep_fd or is_reopenable(status)):
-            os.dup2(null, fd)
-    for end in (near, far):
-        end.detach()  # keeps the descriptor open after the socket object is freed
 
 
 def _isolate_file_writes(directory: str, *, allow_writes: bool) -> None:
@@ -123,8 +95,8 @@ def _exit_on_external_side_effect(event: str, args: tuple[Any, ...], *, may_star
 
 
 def _is_fifo_or_shm_write(path: str, flags: int) -> bool:
-    """True for a named pipe or a write to /dev/shm. That directory stays writable, since semaphores need it."""
-    if flags & os.O_ACCMODE and os.path.realpath(path).startswith("/dev/shm/"):
+    """True for a named pipe, or a write to shared memory. /dev/shm stays writable, since semaphores need it."""
+    if flags & os.O_ACCMODE and os.path.realpath(path).startswith(("/dev/shm/", "/memfd:")):
         return True
     with suppress(OSError, ValueError):
         return stat.S_ISFIFO(os.stat(path).st_mode)

@@ -18,7 +18,6 @@ from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunState
-from paceline.core.process.run_in_fork import is_script_copy
 from paceline.hosts.allreduce.gradient_buckets import ALL_READY_CHANGED, ALL_READY_UNCHANGED, BucketHooks, make_buckets
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
 
@@ -105,5 +104,4 @@ class OverlappedGradientPusher(MultiHostPusher):
             self._bucket_hooks = BucketHooks(
                 self._replica, self._buckets, lambda bucket_index: self._ready_bucket_publisher.publish([bucket_index])
             )
-            self._bucket_hooks.should_ignore_backward = is_script_copy
         self._bucket_hooks.reset_for_next_step()

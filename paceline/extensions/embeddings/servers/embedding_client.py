@@ -57,6 +57,7 @@ class EmbeddingClient:
         self.recent_steps: Mapping[int, RecentSteps] = {}  # each optimizer's latest steps; sent with every request
         # Local server -> function that handles its requests inside this process. Forked processes use sockets instead.
         self.local_handlers = dict[int, RowCommandHandler]()
+        self.before_send: Callable[[EmbeddingCommand | None], None] = lambda command: None
 
     def __len__(self) -> int:
         return len(self._addresses)
@@ -144,6 +145,7 @@ class EmbeddingClient:
             self._disconnect(server)
 
     def _encode_request(self, command: EmbeddingCommand | None) -> bytes:
+        self.before_send(command)
         return msgspec.msgpack.encode(EmbeddingRequest(dict(self.recent_steps), command))
 
     def _try_to_send(self, server: int, request: bytes) -> bool:

@@ -274,3 +274,9 @@ class EmbeddingClusterInfo(msgspec.Struct, frozen=True):
 def server_addresses(host_addresses: Sequence[HostServerAddresses]) -> list[EmbeddingServerAddress]:
     by_server = {server: address for host in host_addresses for server, address in host.servers.items()}
     return [by_server[server] for server in sorted(by_server)]
+
+
+def is_read_only(command: EmbeddingCommand | None) -> bool:
+    if isinstance(command, TableStatus):
+        return command.state == TABLE_NEW
+    return isinstance(command, ReadRows | PrefetchRows | OpenSnapshot | ReadSnapshotChunk)

@@ -22,6 +22,7 @@ from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import unique_parameter_names
 from paceline.core.process.entrypoint import EMBEDDINGS_SAVED_FILE
+from paceline.core.process.run_in_fork import exit_fork_with_reason, is_script_copy
 from paceline.core.steps import clipping
 from paceline.core.worker.embedding_runtime import PLACEMENT_KEY
 from paceline.core.worker.extension import Extension
@@ -231,6 +232,7 @@ class WorkerEmbeddingTables(Extension):
                 0
             ]
             client = EmbeddingClient(addresses, self._auth_key)
+            client.before_send = _exit_if_script_copy_writes
             self._row_reader = RemoteRowReader(client, num_partitions, self._refresh_recent_steps)
             self._report_tables_to_launcher()  # no server starts until the launcher has connected to its host
         return self._row_reader
@@ -496,6 +498,11 @@ def _check_nothing_loaded_after_wrap(optimizer_tables: _OptimizerTables) -> None
             why="after run.wrap, the state of the rows is on the embedding servers, and only steps change it",
             fix="call optimizer.load_state_dict(...) before run.wrap",
         )
+
+
+def _exit_if_script_copy_writes(command: embedding_messages.EmbeddingCommand | None) -> None:
+    if is_script_copy() and not embedding_messages.is_read_only(command):
+        exit_fork_with_reason("the script changes the rows of a paceline.Embedding before its step")
 
 
 def _param_group_indices(optimizer: optim.Optimizer) -> dict[int, int]:
