@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -39,6 +38,7 @@ from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.process_monitor import ProcessMonitor
 from paceline.starters.starter import Placement, Starter
+from paceline.system.file_clock import read_file_clock_ns
 from paceline.system.map_via_proc import host_id
 from paceline.system.signals import handle_signals
 
@@ -68,7 +68,7 @@ class Supervisor:
         self._files = files
         self._run_directory = directory
         self._first_copy_name = first_copy_name
-        self._start_ns = time.time_ns()
+        self._start_ns = read_file_clock_ns()
         self._launcher = LauncherClient()
         self._last_summary: Summary | None = None
 

@@ -8,7 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import zipfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,6 +31,7 @@ from paceline.protocol.restart_check import (
     Trial,
     TrialResult,
 )
+from paceline.system.file_clock import read_file_clock_ns
 from paceline.system.spawn import python_call_command
 
 _CONFIG_FILE = "config.toml"
@@ -62,7 +62,7 @@ def train_in_sandbox(resumes: int) -> None:
     hide_sandbox_from_script()
     # The user's Ctrl-C must not be mistaken for the trial's simulated Ctrl-C.
     signal.signal(signal.SIGINT, lambda *_: sys.exit(1))
-    start_s = time.time()
+    start_ns = read_file_clock_ns()
     ended = _run_paceline("run", "--json", "--config", str(directory / _CONFIG_FILE))
     if resumes and ended.returncode == Interrupted.exit_code:
         ended = _run_paceline("resume", "--json", "--run-dir", str(directory / "runs"))
@@ -70,7 +70,7 @@ def train_in_sandbox(resumes: int) -> None:
     with suppress(ValueError):
         summary = json.loads(ended.stdout.rstrip().rpartition("\n")[2])
     state = _read_if_present(directory / STATE_FILE)
-    files = _hash_files_written_since(start_s)
+    files = _hash_files_written_since(start_ns)
     result = TrialResult(
         exit_code=ended.returncode,
         error=summary.get("error") or "",
@@ -94,15 +94,15 @@ def _run_paceline(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
 
 
-def _hash_files_written_since(start_s: float) -> dict[str, tuple[str, int]]:
-    """Returns hash and size of each file below the current directory that was written since ``start_s``. Skips hidden
-    directories and caches."""
+def _hash_files_written_since(start_ns: int) -> dict[str, tuple[str, int]]:
+    """Returns hash and size of each file below the current directory that was written since ``start_ns``. Skips
+    hidden directories and caches."""
     hashes = {}
     for parent, directories, names in os.walk("."):
         directories[:] = sorted(name for name in directories if not name.startswith((".", "__pycache__")))
         for path in (Path(parent, name) for name in sorted(names)):
             with suppress(OSError):
-                if path.is_file() and path.stat().st_ctime >= start_s:
+                if path.is_file() and path.stat().st_ctime_ns >= start_ns:
                     hashes[os.fsencode(path).decode(errors="replace")] = _hash_file(path), path.stat().st_size
     return hashes
 

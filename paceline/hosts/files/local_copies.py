@@ -32,8 +32,8 @@ class Owner(Enum):
 
 
 class LocalCopies:
-    """``directory``: this machine's cache for the first machine's files. ``run_start_ns``: by this machine's clock.
-    Methods raise OSError."""
+    """``directory``: this machine's cache for the first machine's files. ``run_start_ns``: by the clock of this
+    machine's files. Methods raise OSError."""
 
     def __init__(self, directory: str, run_start_ns: int) -> None:
         self._directory = directory

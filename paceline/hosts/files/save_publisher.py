@@ -27,7 +27,7 @@ _LIBRARY_PATH_PATTERN = re.compile(r"/(\.|__pycache__|torchinductor|pymp-)|\.loc
 
 
 class SavePublisher:
-    """``run_start_ns``: by this machine's clock. Hold the client's lock for ``publish``."""
+    """``run_start_ns``: by the clock of this machine's files. Hold the client's lock for ``publish``."""
 
     def __init__(self, client: ScriptFileClient, copies: LocalCopies, run_start_ns: int) -> None:
         self._client = client

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -26,6 +25,7 @@ from paceline.network.listener import Listener
 from paceline.protocol.hosts.file_plan import is_within
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.saved_files import SavedFileList
+from paceline.system.file_clock import read_file_clock_ns
 
 SAVED_FILES_LOG = "logs/saved-files.log"  # among the logs, so that the standby has it too
 _CLOSE_TIMEOUT_S = 0.1
@@ -33,8 +33,8 @@ _RUN_START_TIMEOUT_S = 60.0
 
 
 class ScriptFileServer:
-    """Listens at the file port of ``endpoints`` until ``close``. ``start_ns``: when the run began; later files are no
-    inputs. ``notify_user`` is called in other threads. Raises HostError."""
+    """Listens at the file port of ``endpoints`` until ``close``. ``start_ns``: when the run began, from
+    ``read_file_clock_ns``; later files are no inputs. ``notify_user`` is called in other threads. Raises HostError."""
 
     def __init__(
         self,
@@ -125,12 +125,12 @@ class ScriptFileServer:
     def _answer(self, request: requests.GetFilePlan | requests.GetSavedFiles | requests.PublishSavedFiles) -> object:
         with self._lock:
             if isinstance(request, requests.GetFilePlan):
-                return replace(self._description, run_age_ns=time.time_ns() - self._start_ns)
+                return replace(self._description, run_age_ns=read_file_clock_ns() - self._start_ns)
             if isinstance(request, requests.GetSavedFiles):
                 changes = self._saved_files.find_changes(request.num_known)
                 return self._saved_files.num_publications, changes, self._settled_ns
             if request.has_changed_inputs:
-                self._settled_ns = time.time_ns()
+                self._settled_ns = read_file_clock_ns()
             self._saved_files.add(request.mtime_ns_by_path)
             self._append_to_log(request.mtime_ns_by_path)
         for link in list(self._connections):

@@ -10,7 +10,6 @@ import atexit
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,6 +22,7 @@ from paceline.hosts.files.local_copies import LocalCopies, find_writable_cache
 from paceline.hosts.files.path_resolver import Access, PathResolver, ResolvedPath
 from paceline.hosts.files.save_publisher import SavePublisher
 from paceline.hosts.files.script_file_client import ScriptFileClient
+from paceline.system.file_clock import read_file_clock_ns
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ class WorkerFiles(file_sharing.FileSharing):
     process is worker 0. Methods raise HostError."""
 
     def __init__(self, client: ScriptFileClient, host_name: str, is_main: Callable[[], bool]) -> None:
-        run_start_ns = time.time_ns() - client.source.run_age_ns
+        run_start_ns = read_file_clock_ns() - client.source.run_age_ns
         self._client = client
         self._is_main = is_main
         self._has_stepped = False

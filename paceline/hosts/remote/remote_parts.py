@@ -35,6 +35,7 @@ from paceline.network.files.file_protocol import decode_request
 from paceline.network.files.file_server import FileServer, OpenContent
 from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts.remote_messages import PartChunk, PartOffered
+from paceline.system.file_clock import read_file_clock_ns
 
 MIN_PART_BYTES = 1 << 16  # a smaller state travels with the checkpoint
 _MIN_CHUNK_BYTES = 1 << 12
@@ -58,7 +59,7 @@ class WorkerParts:
         self._dist_optimizers = dist_optimizers
         self._is_on_coordinator_host = client.run_config["host"] == client.host_name
         # The launcher may not have written the last two checkpoints yet, so their parts stay.
-        self._save_times_s = deque([time.time()], maxlen=2)
+        self._save_times_ns = deque([read_file_clock_ns(self.directory)], maxlen=2)
         self._has_cached_period_start = False
         self._wanted_name = ""
         self._upload_lock = threading.Lock()
@@ -70,9 +71,9 @@ class WorkerParts:
         """Moves the optimizers' state from the result of ``pack_state`` to a part. Deletes old parts but ``kept``."""
         with suppress(OSError):
             for path in self.directory.glob("last-*" if self._is_on_coordinator_host else "*.safetensors"):
-                if path.name not in kept and path.stat().st_mtime < self._save_times_s[0]:
+                if path.name not in kept and path.stat().st_mtime_ns < self._save_times_ns[0]:
                     path.unlink()
-        self._save_times_s.append(time.time())
+        self._save_times_ns.append(read_file_clock_ns(self.directory))
         if not self._has_cached_period_start:
             self._cache_weights()
         self._has_cached_period_start = False

@@ -18,6 +18,7 @@ from paceline.hosts.files.script_file_server import ScriptFileServer
 from paceline.hosts.files.worker_files import WorkerFiles
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.starters.coordinator_address import reserve_file_port
+from paceline.system.file_clock import read_file_clock_ns
 from paceline.system.map_via_proc import host_id
 
 
@@ -38,7 +39,7 @@ class TwoMachines:
         address = "127.0.0.1", reserve_file_port("127.0.0.1", job, self.opened)
         endpoints = ProxyEndpoints(address[0], (), "job", 0, file_port=address[1])
         self._notices = []
-        server = ScriptFileServer(description, time.time_ns(), endpoints, None, self._notices.append)
+        server = ScriptFileServer(description, read_file_clock_ns(), endpoints, None, self._notices.append)
         self.opened.callback(server.close)
         server.open_run_directory(self._directory)
         self.main = WorkerFiles(ScriptFileClient(address, "job", None), "first", lambda: not is_main_second)
@@ -82,9 +83,8 @@ class TwoMachines:
 def write(path, text):
     """The file's time is later than the call, although the clock of files advances in ticks."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    now_ns = time.time_ns()
-    while not path.exists() or path.stat().st_mtime_ns <= now_ns:
-        path.write_text(text)
+    read_file_clock_ns(path.parent)
+    path.write_text(text)
 
 
 @pytest.fixture
@@ -133,8 +133,14 @@ def test_earlier_output_travels_only_when_read(machines):
     assert machines.read("last.pt") == "weights"
 
 
-def test_file_being_written_is_invisible_until_barrier(machines):
+@pytest.mark.parametrize("clock_offset_s", [0, -3600, 3600])
+def test_file_being_written_is_invisible_until_barrier(clock_offset_s, machines, monkeypatch):
+    """On NFS, this machine's clock differs from that of the files."""
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + clock_offset_s * 10**9)
+    write(machines.first / "data/input.npy", "input")
     machines.start_run()
+    assert machines.read("data/input.npy") == "input"
     machines.save("cache/rows.npy", "half")
     assert (machines.read("cache", Access.STAT), machines.read("cache/rows.npy")) == (None, None)
     machines.save("cache/rows.npy", "whole")
