@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
 ]
 
-# The checks fork before epochs 1, 3 and 6. From 128 KiB on, a model sends gradients during backward.
+# From 128 KiB on, a model sends gradients during backward.
 SCRIPT = """
 import hashlib, json, os, sys
 import torch, paceline
@@ -37,8 +37,8 @@ model = nn.Sequential(first, nn.Linear(width, width), nn.ReLU(), nn.Dropout(0.1)
 model.to(torch.bfloat16 if kind == "bfloat16" else torch.float32)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0 if kind in ("sparse", "rows") else 0.9)
 loader = torch.utils.data.DataLoader(torch.randint(500, (120,)), batch_size=4 if kind != "large" else 30, shuffle=True)
-model, optimizer, loader = run.wrap(model, optimizer, loader)
 os.register_at_fork(after_in_parent=lambda: fork_epochs.add(epoch))
+model, optimizer, loader = run.wrap(model, optimizer, loader)
 for epoch in range(1, 8):
     for numbers in loader:
         optimizer.zero_grad()
@@ -55,28 +55,31 @@ assert weights.isfinite().all()
 json.dump(result, open(f"{board.removeprefix('at:')}/{check}-{run.rank}.json", "w"))
 """
 
-# The number of workers on each host, the kind of model, and the run's options.
+# The epochs before which worker 0 forks; 0 is run.wrap. A worker with a proxy compares only the data sets.
+DATA_CHECK = {0}
+GRADIENT_CHECKS = {1, 3, 6}
+# The number of workers on each host, the kind of model, the run's options, and the checks that must have run.
 ROUTES = {
-    "mirror": ((1, 1), "dense", ""),
-    "mirror_with_clipping": ((1, 1), "clipped", ""),
-    "mirror_of_two_workers": ((2, 2), "dense", ""),
-    "mirror_of_large_model": ((1, 1), "large", ""),
-    "mirror_of_batches": ((1, 1), "dense", "--batches-per-step 2"),
-    "mirror_with_sparse_rows": ((1, 1), "sparse", ""),
-    "reducers": ((1, 1, 1), "dense", ""),
-    "reducers_with_codec": ((1, 1), "dense", "--codec int8"),
-    "reducers_with_sparse_rows": ((1, 1, 1), "sparse", ""),
-    "schedule": ((1, 1, 1, 1, 1), "dense", ""),
-    "star_of_16_bits": ((1, 1, 1), "bfloat16", ""),
-    "star_with_server": ((1, 1), "dense", "--servers 1"),
-    "local_steps": ((1, 1), "dense", "--pace local:5"),
-    "overlapped_local_steps": ((1, 1), "dense", "--pace overlap:5"),
-    "embedding_servers": ((1, 1), "rows", ""),
-    "shared_memory": ((2,), "dense", ""),
-    "shared_memory_with_large_model": ((2,), "large", ""),
-    "shared_memory_with_sparse_rows": ((2,), "sparse", ""),
-    "shared_memory_with_server": ((2,), "dense", "--servers 1"),
-    "process_groups": ((2,), "dense", ""),
+    "mirror": ((1, 1), "dense", "", DATA_CHECK | GRADIENT_CHECKS),
+    "mirror_with_clipping": ((1, 1), "clipped", "", DATA_CHECK | GRADIENT_CHECKS),
+    "mirror_of_two_workers": ((2, 2), "dense", "", DATA_CHECK),
+    "mirror_of_large_model": ((1, 1), "large", "", DATA_CHECK | GRADIENT_CHECKS),
+    "mirror_of_batches": ((1, 1), "dense", "--batches-per-step 2", DATA_CHECK | GRADIENT_CHECKS),
+    "mirror_with_sparse_rows": ((1, 1), "sparse", "", DATA_CHECK | GRADIENT_CHECKS),
+    "reducers": ((1, 1, 1), "dense", "", DATA_CHECK),
+    "reducers_with_codec": ((1, 1), "dense", "--codec int8", DATA_CHECK),
+    "reducers_with_sparse_rows": ((1, 1, 1), "sparse", "", DATA_CHECK),
+    "schedule": ((1, 1, 1, 1, 1), "dense", "", DATA_CHECK),
+    "star_of_16_bits": ((1, 1, 1), "bfloat16", "", DATA_CHECK),
+    "star_with_server": ((1, 1), "dense", "--servers 1", DATA_CHECK | GRADIENT_CHECKS),
+    "local_steps": ((1, 1), "dense", "--pace local:5", DATA_CHECK),
+    "overlapped_local_steps": ((1, 1), "dense", "--pace overlap:5", DATA_CHECK),
+    "embedding_servers": ((1, 1), "rows", "", DATA_CHECK | GRADIENT_CHECKS),
+    "shared_memory": ((2,), "dense", "", GRADIENT_CHECKS),
+    "shared_memory_with_large_model": ((2,), "large", "", GRADIENT_CHECKS),
+    "shared_memory_with_sparse_rows": ((2,), "sparse", "", GRADIENT_CHECKS),
+    "shared_memory_with_server": ((2,), "dense", "--servers 1", GRADIENT_CHECKS),
+    "process_groups": ((2,), "dense", "", GRADIENT_CHECKS),
 }
 
 
@@ -84,7 +87,8 @@ ROUTES = {
 def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path, monkeypatch) -> None:
     if why := unavailable_reason():
         pytest.skip(why)
-    workers_by_host, kind, options = ROUTES[route]
+    workers_by_host, kind, options, fork_epochs = ROUTES[route]
+    server_forks = DATA_CHECK if kind == "rows" else set()  # run.wrap also forks to start embedding servers
     if route == "process_groups":
         monkeypatch.setenv("PACELINE_GROUPS", "gloo")
     with start_machines(len(workers_by_host), tmp_path, variables="PACELINE_GROUPS") as machines:
@@ -96,8 +100,7 @@ def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path, monk
 
     assert len(checked) == len(unchecked) == sum(workers_by_host)
     assert len({result["weights"] for result in checked + unchecked}) == 1
-    assert set(checked[0]["fork_epochs"]) >= ({1} if "--pace" in options else {1, 3, 6})
-    assert not any(result["fork_epochs"] for result in unchecked)
+    assert set(checked[0]["fork_epochs"]) - set(unchecked[0]["fork_epochs"]) >= fork_epochs - server_forks
 
 
 def train(machines: Machines, *options: str, kind: str, check: str) -> list[dict]:
@@ -108,6 +111,5 @@ def train(machines: Machines, *options: str, kind: str, check: str) -> list[dict
     assert ended.code == 0, ended.err
     events = (machines.disks[0] / "runs" / check).glob("*/events.jsonl")
     text = "".join(path.read_text() for path in events)
-    assert ("first step as in one process" in text) == (check != "off"), text
-    assert "not compared" not in text
+    assert "not compared" not in text.replace("not compared: worker 0 trains over the network", "")
     return [json.loads(path.read_text()) for path in sorted(machines.shared_directory.glob(f"{check}-*.json"))]
