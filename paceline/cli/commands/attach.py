@@ -20,7 +20,12 @@ from paceline.cli.commands.remote_runs import (
 )
 from paceline.cli.commands.run import create_console
 from paceline.cli.commands.run_monitor import describe_wait, follow_run, request_stop, require_summary
-from paceline.cli.commands.runs import describe_state_on_hosts, resume_command, run_name_for_command_line
+from paceline.cli.commands.runs import (
+    describe_state_on_hosts,
+    not_running_error,
+    resume_command,
+    run_name_for_command_line,
+)
 from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import format_result_line
@@ -52,7 +57,7 @@ def attach_run(arguments: Sequence[str], flags: Flags) -> int:
             raise _cannot_join_error(state)
         print_to_stderr(state.format_warning() if state.error else "the run continues; this machine joins it again")
     elif not is_running(directory) and not _restart_agent_to_rejoin(run):
-        raise _not_running_error(run)
+        raise not_running_error(read_run_states([run])[0])
     job = resolve_options({}, {}, str(directory / "config.toml")).to_job(run.name)
     console = create_console(job, OutputFlags())
     console.log(
@@ -84,7 +89,7 @@ def _print_result(directory: Path, summary: Summary, log: Callable[[str], None])
 def stop_run(arguments: Sequence[str], flags: Flags) -> int:
     run = _named_or_latest_run(arguments, flags)
     if not is_running(run.directory) and hosts_to_ask(run) is None:
-        raise _not_running_error(run)
+        raise not_running_error(read_run_states([run])[0])
     print(f"stopping {run.name} after this step ...", flush=True)
     state = stop_and_fetch_results(run)
     if state.status == "unknown" and state.run.summary is None and hosts_to_ask(state.run) is not None:
@@ -123,16 +128,6 @@ def _cannot_join_error(state: KnownRunState) -> PacelineError:
     command = quote_command_for_any_shell(*host.python_command, "-P", "-m", "paceline", "attach", host.run_directory)
     what = f"run {state.run.name!r} continues on {host.name}, and this machine has left it"
     return UsageError(what, fix=shlex.join(["ssh", "-t", host.name, command]))
-
-
-def _not_running_error(run: RunDirectoryContents) -> PacelineError:
-    state = read_run_states([run])[0]
-    if state.status == "unknown":
-        return state.explain()
-    what = f"run {run.name!r} is not going on here"
-    return UsageError(
-        what, why=f"its status is {state.status}", fix=f"paceline runs show {run_name_for_command_line(run.directory)}"
-    )
 
 
 def _result_and_resume_hint_lines(directory: Path, summary: Summary) -> list[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -11,18 +10,19 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from paceline.cli.commands.remote_runs import hosts_to_ask, was_taken_over
+from paceline.cli.commands.remote_runs import hosts_to_ask, read_run_states, was_taken_over
+from paceline.cli.commands.runs import not_running_error
 from paceline.cli.commands.scale import move_run_back
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal.formatting import format_duration
 from paceline.config.values import parse_duration_s
-from paceline.errors import HostError, UsageError
+from paceline.errors import HostError, PacelineError, UsageError
 from paceline.network.job_key import KEY_BYTES, JobKey
 from paceline.network.shared_port import join_host_and_port
 from paceline.network.tls import hash_server_key
 from paceline.protocol.hosts.invitations import Invitation, IssuedInvitation, format_invitation
 from paceline.protocol.hosts.member_table import FIRST_HOST
-from paceline.report.run_directories import find_run, is_running, read_run_directory
+from paceline.report.run_directories import find_run, is_running, list_runs, read_run_directory
 from paceline.run_lock import agent_directory
 from paceline.starters.agent.agent_config import has_embedding_servers, load_agent_config
 from paceline.starters.invitations.invitation_file import InvitationFile, describe_key
@@ -35,11 +35,15 @@ _POLL_INTERVAL_S = 0.2
 def invite(arguments: Sequence[str], flags: Flags) -> int:
     if len(given := [f"--{name}" for name in ("list", "revoke", "expires") if name in flags]) > 1:
         raise UsageError(f"{given[0]} cannot be given with {given[1]}", fix="paceline invite --help")
-    directory = _find_open_run(runs_root_directory(flags), next(iter(arguments), None))
+    root = runs_root_directory(flags)
+    directory = _find_open_run(root, next(iter(arguments), None))
     if flags.get("list"):
         return _list_invitations(directory)
     if "revoke" in flags:
         return _revoke(directory, flags["revoke"])
+    if not (arguments or is_running(directory)):
+        # The user means the newest run, even if only an older one was open.
+        directory = _find_open_run(root, max(directory.name, *(run.name for run in list_runs(root)), ""))
     return _print_invitation(directory, flags.get("expires", _DEFAULT_EXPIRY))
 
 
@@ -54,9 +58,19 @@ def _find_open_run(root: Path, query: str | None) -> Path:
         return named[-1]
     directory = find_run(root, query).directory
     if not InvitationFile(directory).path.exists():
+        if not is_running(directory):
+            raise _ended_error(directory, ["--open"])
         why = "it was not started on this machine with --open"
         raise UsageError(f"run {directory.name!r} is not open", why=why, fix="paceline stop; paceline resume --open")
     return directory
+
+
+def _ended_error(directory: Path, resume_options: Sequence[str] = ()) -> PacelineError:
+    state = read_run_states([read_run_directory(directory)])[0]
+    error = not_running_error(state, resume_options)
+    if state.status == "done":
+        error.why = "machines join a run while it trains; with --open --min-hosts 2, a new run waits for the second one"
+    return error
 
 
 def _print_invitation(directory: Path, expires: str) -> int:
@@ -66,8 +80,7 @@ def _print_invitation(directory: Path, expires: str) -> int:
     if has_embedding_servers(directory):
         raise UsageError(EMBEDDINGS_REASON)
     if not is_running(directory):
-        fix = shlex.join(["paceline", "resume", str(directory)])
-        raise UsageError(f"run {directory.name!r} is not going on here", fix=fix)
+        raise _ended_error(directory)
     secret = secrets.token_bytes(KEY_BYTES)
     record = IssuedInvitation(describe_key(JobKey(secret)), time.time() + duration_s)
     with InvitationFile(directory).edit() as invitations:

@@ -11,7 +11,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NoReturn
 
-from paceline.cli.commands.join_invited import join_by_invitation, reject_invitation_as_argument
+from paceline.cli.commands.invitation_input import reject_invitation_as_argument
+from paceline.cli.commands.join_invited import join_by_invitation
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.errors import UsageError
 

@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-import codecs
-import getpass
 import shlex
 import signal
 import sys
+import termios
 import time
 from contextlib import closing, suppress
-from typing import BinaryIO
 
+from paceline.cli.commands.invitation_input import read_invitation
 from paceline.cli.commands.joined_machine import JoinedMachine
 from paceline.cli.parsing.options import Flags, int_option
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import ConfigError, UsageError, format_names
 from paceline.paces import MAX_WORKERS
-from paceline.protocol.hosts.invitations import Invitation, contains_invitation, parse_invitation
 from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
 from paceline.starters.invitations.join_messages import RunOffer
 from paceline.starters.invitations.joined_agent import JoinedAgent
 from paceline.starters.invitations.requirements import select_missing
 from paceline.system.signals import handle_signals
 
-_MAX_INPUT_BYTES = 1 << 16
 _RETRY_INTERVAL_S = 2.0
 
 
@@ -31,7 +28,7 @@ def join_by_invitation(flags: Flags) -> int:
     num_workers = int_option(flags, "workers", 1)
     if not 1 <= num_workers <= MAX_WORKERS:
         raise UsageError(f"--workers is {num_workers}; it must be 1 to {MAX_WORKERS}", options={"workers": 1})
-    client = JoinClient(_read_invitation(flags.get("invitation")))
+    client = JoinClient(read_invitation(flags.get("invitation")))
     offer = client.get_offer()
     _print_offer(offer, client.address)
     _check_packages(offer)
@@ -49,47 +46,6 @@ def join_by_invitation(flags: Flags) -> int:
         with suppress(OSError):  # the terminal was closed
             print("This machine has left. To return, type paceline join, and paste the same invitation.")
     return 0
-
-
-def reject_invitation_as_argument(word: str) -> None:
-    if contains_invitation(word):
-        raise UsageError(
-            "an invitation must not be on the command line",
-            why="other users of this machine and your shell's history would see it",
-            fix="paceline join   (then paste it)",
-        )
-
-
-def _read_invitation(path: str | None) -> Invitation:
-    if path not in (None, "-"):
-        reject_invitation_as_argument(str(path))
-        try:
-            with open(str(path), "rb") as file:
-                return _read_invitation_from(file)
-        except OSError as error:
-            raise UsageError(f"cannot read the invitation in {path}: {error.strerror}") from None
-    if not sys.stdin.isatty():
-        return _read_invitation_from(sys.stdin.buffer)
-    text = ""
-    with suppress(EOFError):
-        text = getpass.getpass("Paste the invitation (it stays hidden): ")
-    return parse_invitation(text)
-
-
-def _read_invitation_from(file: BinaryIO) -> Invitation:
-    """Stops at the end of the invitation, since a pipe may stay open."""
-    data = b""
-    while len(data) < _MAX_INPUT_BYTES and (line := file.readline(_MAX_INPUT_BYTES)):
-        data += line
-        if line.strip():
-            with suppress(UsageError):
-                return parse_invitation(_decode(data))
-    return parse_invitation(_decode(data))
-
-
-def _decode(data: bytes) -> str:
-    """Windows PowerShell's ``>`` writes UTF-16."""
-    return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8", "ignore")
 
 
 def _print_offer(offer: RunOffer, address: str) -> None:
@@ -121,6 +77,7 @@ def _check_packages(offer: RunOffer) -> None:
 def _confirm() -> bool:
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise UsageError("nothing was run", why="there is no terminal on which to ask you", options={"yes": True})
+    termios.tcflush(sys.stdin, termios.TCIFLUSH)  # only what is typed after the question may answer it
     with suppress(EOFError):
         return input("Join? [y/N] ").strip().lower() in ("y", "yes")
     return False

@@ -19,7 +19,7 @@ from paceline.cli.terminal.output import create_screen, print_error, print_json,
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.host_parts import hosts_with_absent_parts
-from paceline.errors import UsageError
+from paceline.errors import PacelineError, UsageError
 from paceline.events import MachineStatus, Notice, read_records
 from paceline.protocol.machine_speeds import describe_link, format_seconds
 from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs, read_last_notices
@@ -142,6 +142,21 @@ def _resume_command_if_unfinished(run: RunDirectoryContents) -> str:
     if run.status not in _EARLY_END_PHRASES or run.info is None or run.read_setting("script") is None:
         return ""
     return resume_command(run.directory, run.info.engine)
+
+
+def not_running_error(state: KnownRunState, resume_options: Sequence[str] = ()) -> PacelineError:
+    """Returns the error of a command that needs a run in progress. It offers a resume only if the run can resume."""
+    run = state.run
+    if state.status == "unknown" or state.is_running_remotely:
+        return state.explain()
+    if not (run.directory / "run.json").exists():
+        return UsageError(f"run {run.name!r} has ended before it began to train", fix="start it again")
+    show = f"paceline runs show {run_name_for_command_line(run.directory)}"
+    if state.status == "done":
+        return UsageError(f"run {run.name!r} has finished", fix=show)
+    resume = _resume_command_if_unfinished(run)
+    fix = f"{resume} {shlex.join(resume_options)}".rstrip() if resume.startswith("paceline") else show
+    return UsageError(f"run {run.name!r} is not going on", why=f"its status is {state.status}", fix=fix)
 
 
 def _run_summary_row(state: KnownRunState) -> dict[str, Any]:

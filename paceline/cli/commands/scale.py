@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 
 from paceline import errors
@@ -10,7 +9,7 @@ from paceline.cli.commands.attach import stop_and_fetch_results
 from paceline.cli.commands.remote_runs import hosts_to_ask, read_run_states, was_taken_over
 from paceline.cli.commands.resume import check_working_directory, resume_run
 from paceline.cli.commands.run import create_ssh_runner, set_assigned_variables
-from paceline.cli.commands.runs import run_name_for_command_line
+from paceline.cli.commands.runs import not_running_error
 from paceline.cli.commands.scale_machines import MachineScaler
 from paceline.cli.parsing.options import Flags, int_option, resolve_options, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
@@ -41,6 +40,8 @@ def scale_run(arguments: Sequence[str], flags: Flags) -> int:
     request = ScaleRequest(int_option(flags, "workers"), int_option(flags, "servers"))
     run = find_run(runs_root_directory(flags), next(iter(arguments), None))
     if flags.get("hosts") is None:
+        if run.status == "done":
+            raise not_running_error(read_run_states([run])[0])
         response = send_control_request(run.directory, request)
     elif request != ScaleRequest():
         option = "workers" if request.workers is not None else "servers"
@@ -65,11 +66,7 @@ def _print_response(run: RunDirectoryContents, response: AnyMessage) -> int:
 
 def _scale_hosts(run: RunDirectoryContents, hosts: str) -> int:
     if not is_running(run.directory) and not (state := read_run_states([run])[0]).is_running_remotely:
-        if state.status == "unknown":
-            raise state.explain()
-        command = "runs show" if state.status == "done" else f"resume --hosts {shlex.quote(hosts)}"
-        fix = f"paceline {command} {run_name_for_command_line(run.directory)}"
-        raise UsageError(f"run {run.name!r} is not going on", why=f"its status is {state.status}", fix=fix)
+        raise not_running_error(state, ["--hosts", hosts])
     settings = resolve_options({}, {}, str(run.directory / "config.toml"))
     job = move_job_to_hosts(settings.to_job(run.name), hosts)
     check_working_directory(run, settings.script, ["scale", "--hosts", hosts])

@@ -67,6 +67,7 @@ class Command:
 _SHORT_RUN_DESCRIPTIONS = {
     "--workers": "number of data-parallel workers [default: 2]",
     "--hosts": "machines over SSH: localhost,10.0.0.7; try --auto",
+    "--open": "let other machines join, with paceline invite",
     "--pace": "sync (default), async, local:H, overlap:H, auto, ...",
     "--servers": "number of parameter servers [default: 0]",
     "--layout": "pipeline:S splits the model's layers over S processes",
@@ -97,9 +98,8 @@ The options of a command: paceline run --help""",
         SCRIPT_ARGUMENTS,
         merge_option_tables(TRAINING_OPTIONS, {"Common": AUTO_OPTION | CONFIG_OPTION}),
         """\
-Examples:
-  paceline run --workers 4 train.py --lr 0.05
-  paceline run --servers 2 --pace async train.py""",
+Example:
+  paceline run --workers 4 train.py --lr 0.05""",
         flags_in_short_help=tuple(_SHORT_RUN_DESCRIPTIONS),
         short_descriptions=_SHORT_RUN_DESCRIPTIONS,
         notes_in_full_help="""\
@@ -125,7 +125,7 @@ Examples:
   paceline resume
   paceline resume 20260131-0900-train-sync --workers 4
   paceline resume s3://bucket/runs""",
-        flags_in_short_help=("--workers", "--hosts", "--epochs", "--steps", "--run-dir", "--allow-changes"),
+        flags_in_short_help=("--workers", "--hosts", "--open", "--epochs", "--steps", "--run-dir", "--allow-changes"),
     ),
     "runs": Command("", "List runs, show one in detail, or compare several.", "COMMAND"),
     "runs list": Command(

@@ -14,6 +14,7 @@ import re
 import struct
 import zlib
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -28,6 +29,9 @@ _MAX_NAME_LENGTH = 32
 _ID_LENGTH = 6
 # The last group is longer than any word that merely begins like an invitation.
 _TEXT_PATTERN = re.compile(r"paceline(\d)([a-z0-9]{40,})")
+_START_PATTERN = re.compile(rf"paceline{_VERSION}[a-z2-7]")
+# Matches overlap, since the words before an invitation may begin like one. No invitation has 600 letters.
+_CANDIDATE_PATTERN = re.compile(rf"paceline{_VERSION}(?=([a-z2-7]{{8,600}}))")
 
 
 @dataclass(frozen=True)
@@ -50,23 +54,31 @@ def contains_invitation(text: str) -> bool:
     return _TEXT_PATTERN.search(text.lower()) is not None
 
 
+def has_invitation_start(text: str) -> bool:
+    return _START_PATTERN.search(text.lower()) is not None
+
+
 def parse_invitation(text: str) -> Invitation:
-    """Finds the invitation in any text, also in capitals or across lines. Raises UsageError, which never quotes it."""
-    match = _TEXT_PATTERN.search(re.sub(r"[\s>]", "", text).lower())
-    if match is None:
-        raise UsageError("this is no invitation", fix="copy the line from paceline invite that begins with paceline1")
-    if match[1] != _VERSION:
+    """Finds the first intact invitation in any text, also in capitals, or across lines that are indented or quoted.
+    Raises UsageError, which never quotes it."""
+    for letters in _CANDIDATE_PATTERN.findall(re.sub(r"[^a-z0-9]", "", text.lower())):
+        with suppress(ValueError):
+            return _decode_invitation(letters)
+    if any(version != _VERSION for version, _ in _TEXT_PATTERN.findall(text.lower())):
         raise UsageError("another version of paceline has made this invitation", fix="install the inviter's version")
-    mistyped = UsageError("the invitation is mistyped or cut off", fix="copy all of it again")
-    try:
-        size = 1 + base64.b32decode(match[2][:8], casefold=True)[0] + _FIXED_FIELDS.size + _CRC_BYTES
-        letters = match[2][: -(-8 * size // 5)]
-        data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
-        if len(data) != size or zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
-            raise mistyped
-        return Invitation(data[1 : 1 + data[0]].decode(), *_FIXED_FIELDS.unpack_from(data, 1 + data[0]))
-    except ValueError:
-        raise mistyped from None
+    if has_invitation_start(text):
+        raise UsageError("the invitation is mistyped or cut off", fix="copy all of it again")
+    raise UsageError("this is no invitation", fix="copy the line from paceline invite that begins with paceline1")
+
+
+def _decode_invitation(letters: str) -> Invitation:
+    """Ignores the letters after the invitation's end. Raises ValueError."""
+    size = 1 + base64.b32decode(letters[:8], casefold=True)[0] + _FIXED_FIELDS.size + _CRC_BYTES
+    letters = letters[: -(-8 * size // 5)]
+    data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
+    if len(data) != size or zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
+        raise ValueError("wrong size or checksum")
+    return Invitation(data[1 : 1 + data[0]].decode(), *_FIXED_FIELDS.unpack_from(data, 1 + data[0]))
 
 
 class Authority(msgspec.Struct, frozen=True):

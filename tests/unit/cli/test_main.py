@@ -43,7 +43,7 @@ def test_every_command_has_help(capsys: pytest.CaptureFixture[str], command: str
     assert run_command_line([*command.split(), "--help"]) == 0
     out = capsys.readouterr().out
     assert f"paceline {command}" in out
-    assert command in ("runs", "config", "export") or "Examples:\n" in out
+    assert command in ("runs", "config", "export") or re.search("Examples?:\n", out)
 
 
 def test_help_lists_commands(capsys: pytest.CaptureFixture[str]) -> None:
@@ -69,7 +69,7 @@ def test_help_shows_common_options_and_help_all_shows_all(capsys: pytest.Capture
     assert {"--workers", "--pace", "--steps"} < common < everything
     hidden = {"--servers-apart", "--step-times", "--keep-choosing"}  # an older name, and results of --pace auto
     assert {option_to_flag(name) for name in (*OPTION_FIELDS, *OUTPUT_SWITCHES)} - everything == hidden
-    assert len(common) == (4 if command == "demo" else 8)
+    assert len(common) == (4 if command == "demo" else 9)
 
 
 def test_run_help_is_short_and_names_full_help(
@@ -79,7 +79,7 @@ def test_run_help_is_short_and_names_full_help(
     assert run_command_line(["run", "--help"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) <= 24
-    assert {"--servers", "--layout"} <= {line.split()[0] for line in lines if line}
+    assert {"--servers", "--layout", "--open"} <= {line.split()[0] for line in lines if line}
     assert lines[-1] == "All options: paceline run --help-all"
 
 

@@ -34,8 +34,21 @@ def test_parsed_invitation_equals_formatted(host, port, keys):
         f'Hi, type paceline join and paste "{TEXT}". Thanks',
         f"{TEXT}\r\nsee you",
         "\n> ".join(textwrap.wrap(TEXT, 60)),
+        "\r\n  | ".join(textwrap.wrap(TEXT, 30)),
+        "\u200b".join(textwrap.wrap(TEXT, 30)),
+        f"Install paceline 1 first, and then paste the line that begins with paceline1:\n{TEXT}",
+        f"{TEXT[:80]}\nSorry, here is all of it:\n{TEXT}",
     ],
-    ids=["capitals", "in a message", "before other words", "quoted across lines"],
+    ids=[
+        "capitals",
+        "in a message",
+        "before other words",
+        "quoted across lines",
+        "indented",
+        "invisible breaks",
+        "after similar words",
+        "after a cut one",
+    ],
 )
 def test_invitation_is_found_as_people_paste_it(pasted):
     assert parse_invitation(pasted) == INVITATION
