@@ -42,6 +42,7 @@ from paceline.protocol.hosts.trial_reports import (
     merge_trial_reports,
 )
 from paceline.protocol.machine_speeds import format_seconds
+from paceline.starters.ssh.first_address import expects_other_hosts
 from paceline.starters.ssh.ssh_hosts import local_names_and_addresses, parse_worker_hosts
 from paceline.system.signals import handle_signals
 
@@ -142,7 +143,7 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
 def _choose_without_trial(job: Job, auto: Collection[str]) -> tuple[Job, str] | None:
     """Returns None if only a trial can tell whether ``sync`` pays, or which codec it needs."""
     is_alone = {*parse_worker_hosts(job.hosts or "")} <= {*local_names_and_addresses()}
-    if is_alone and not (job.port or job.interface):
+    if is_alone and not (expects_other_hosts(job) or job.advertise):
         return job, ONE_MACHINE_REASON
     if not is_alone and ("pace" in auto or not job.pace.averages_parameters or job.servers):
         return None

@@ -24,6 +24,12 @@ class FirstAddress:
     forwarded: str = ""
 
 
+def expects_other_hosts(job: Job) -> bool:
+    """True if a run that begins on this machine alone listens on the network, so that others can be added. Without
+    a key, a port alone does not show that the user wants this."""
+    return bool(job.interface or (job.port and not job.insecure))
+
+
 def find_requested_address(job: Job, listen_port: int) -> tuple[str, int]:
     """Returns where the other machines should connect; an empty address means the one from which SSH comes."""
     if job.advertise:
@@ -42,7 +48,7 @@ def choose_first_address(job: Job, report_by_host: Mapping[str, HostReport], lis
     if local is not None and job.advertise:
         listen_host = "127.0.0.1" if host in LOOPBACK_HOSTS and not job.interface else local.address
         return FirstAddress(listen_host, "chosen by --advertise", join_host_and_port(host, port))
-    if local is not None and (job.interface or job.port):  # with a port, other machines are expected later
+    if local is not None and expects_other_hosts(job):
         return FirstAddress(local.address, local.reason)
     if not host:
         return FirstAddress("127.0.0.1", "all workers are on this machine")

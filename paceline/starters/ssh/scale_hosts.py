@@ -86,7 +86,7 @@ def find_restart_reason(config: AgentConfig, workers_by_name: Mapping[str, int])
     if not has_elastic_ranks(job) or has_embedding_servers(config.run_directory):
         return "its machines have stages, servers or data of their own"
     if job.worker_limit == job.workers and len(table.members) == 1:
-        return "it began on this machine alone, without --port"
+        return "it began on this machine alone, " + ("with --insecure" if job.insecure else "without --port")
     added = (max(count - table.workers_by_name.get(name, 0), 0) for name, count in workers_by_name.items())
     if len(owners) + sum(added) > table.rank_limit:
         return f"it has room for {table.rank_limit} workers (--max-workers)"

@@ -55,7 +55,12 @@ from paceline.starters.run_supervisor import describe_restart, latest_checkpoint
 from paceline.starters.ssh import ssh_hosts
 from paceline.starters.ssh.agent_sessions import AgentSessions
 from paceline.starters.ssh.file_sync_manifest import imported_third_party_packages
-from paceline.starters.ssh.first_address import LOOPBACK_HOSTS, choose_first_address, find_requested_address
+from paceline.starters.ssh.first_address import (
+    LOOPBACK_HOSTS,
+    choose_first_address,
+    expects_other_hosts,
+    find_requested_address,
+)
 from paceline.starters.ssh.part_fetching import fetch_parts_for_resume
 from paceline.starters.ssh.remote_hosts import list_run_hosts
 from paceline.starters.ssh.scale_hosts import (
@@ -116,7 +121,8 @@ class SshClusterRunner:
         """Checks each host's software and connection, and reserves the ports. Raises ConfigError, HostError."""
         job = self._job
         self._log = log
-        with listen_when_free("", job.port) as endpoint:
+        needs_network = self._other_hosts or job.advertise or expects_other_hosts(job)
+        with listen_when_free("" if needs_network else "127.0.0.1", job.port) as endpoint:
             port = endpoint.getsockname()[1]
             self._python_by_host = self.sync_hosts(log, find_requested_address(job, port))
         address = choose_first_address(job, {host: each.report for host, each in self._python_by_host.items()}, port)
