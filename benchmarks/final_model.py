@@ -58,7 +58,7 @@ CASES = {
     "text-long-period": Case(Text, _MOMENTUM_SGD, 0.1, "overlap:32:1"),
     "sparse-sgd": Case(SparseText, optim.SGD, 0.5),
     "sparse-adagrad": Case(SparseText, optim.Adagrad, 0.1),
-    "rmsprop": Case(Digits, optim.RMSprop, 1e-3),
+    "rmsprop": Case(Digits, optim.RMSprop, 1e-2),
     "adamax": Case(Digits, optim.Adamax, 2e-3),
     "nadam": Case(Digits, optim.NAdam, 2e-3),
     "radam": Case(Digits, optim.RAdam, 1e-2),

@@ -1,7 +1,8 @@
 """Finds out whether an optimizer steps like SGD or like Adam, for which ``--scale-lr auto`` is measured to help.
 
-Names and base classes say little: libraries have their own AdamW, and a subclass of it may tune its own rate. So a
-clone takes a few trial steps on small tensors, with two learning rates and two sizes of gradients.
+Of torch's optimizers, only those listed here get the factor. For other classes, names and base classes say little:
+libraries have their own AdamW, and a subclass of it may tune its own rate. So a clone takes a few trial steps on small
+tensors, with two learning rates and two sizes of gradients.
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ _FAMILY_BY_CLASS: dict[type, OptimizerFamily] = {
     optim.Adam: OptimizerFamily.ADAM,
     optim.AdamW: OptimizerFamily.ADAM,
     optim.SparseAdam: OptimizerFamily.ADAM,
+    optim.Adamax: OptimizerFamily.ADAM,
+    optim.NAdam: OptimizerFamily.ADAM,
+    optim.RAdam: OptimizerFamily.ADAM,
 }
 _NUM_STEPS = 10
 _LR = 1e-3
@@ -31,6 +35,8 @@ _VALUES = (-0.02, -0.005, 0.005, 0.02)  # of the gradient: above a usual epsilon
 _MIN_COSINE = 0.95  # that of these values and their signs is 0.86
 # Momentum and bias corrections change a step's length by less than this. Prodigy begins a million times shorter.
 _MAX_LENGTH_RATIO = 30
+# Adam's bias correction keeps its first step as short as the rate. RMSprop's is 3 to 10 times as long.
+_MAX_FIRST_STEP_RATIO = 1.5
 
 
 def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
@@ -38,8 +44,7 @@ def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
     optimizer_class = type(optimizer)
     if optimizer_class in _FAMILY_BY_CLASS:
         return _FAMILY_BY_CLASS[optimizer_class]
-    # Adagrad would pass the trials, but loses 2 points with the factor in ``benchmarks.final_model``.
-    if isinstance(optimizer, optim.Adagrad) or not any(map(optimizers.has_lr, optimizer.param_groups)):
+    if _has_unlisted_torch_base(optimizer_class) or not any(map(optimizers.has_lr, optimizer.param_groups)):
         return OptimizerFamily.OTHER
     try:
         with step_collectives.refuse_in_trial(optimizer_class.__name__), torch.compiler.set_stance("force_eager"):
@@ -47,6 +52,12 @@ def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
     except Exception:  # noqa: BLE001  the user's class may raise anything
         inherited = (family for base, family in _FAMILY_BY_CLASS.items() if isinstance(optimizer, base))
         return next(inherited, OptimizerFamily.OTHER)
+
+
+def _has_unlisted_torch_base(optimizer_class: type) -> bool:
+    """RMSprop and Adagrad, for example, lose 2 points with the factor in ``benchmarks.final_model``."""
+    torch_bases = {base for base in optimizer_class.__mro__ if base.__module__.startswith("torch.optim.")}
+    return not torch_bases <= {optim.Optimizer, *_FAMILY_BY_CLASS}
 
 
 def _classify_by_trial_steps(optimizer: optim.Optimizer) -> OptimizerFamily:
@@ -59,6 +70,9 @@ def _classify_by_trial_steps(optimizer: optim.Optimizer) -> OptimizerFamily:
     # A subclass of SGD may clip the larger gradient.
     is_normalized = steeper_step.norm() < 500 * step.norm() and not isinstance(optimizer, optim.SGD)
     expected = _LR * (gradient.sign() if is_normalized else gradient).expand_as(step)
+    first_step, _ = _run_trial(optimizer, gradient, num_steps=1)
+    if is_normalized and first_step.norm() > _MAX_FIRST_STEP_RATIO * expected.norm():
+        return OptimizerFamily.OTHER
     if (
         torch.cosine_similarity(step.flatten(), expected.flatten(), dim=0) > _MIN_COSINE
         and 1 / _MAX_LENGTH_RATIO < step.norm() / expected.norm() < _MAX_LENGTH_RATIO
@@ -70,7 +84,7 @@ def _classify_by_trial_steps(optimizer: optim.Optimizer) -> OptimizerFamily:
 
 
 def _run_trial(
-    optimizer: optim.Optimizer, gradient: torch.Tensor, *, lr_scale: float = 1
+    optimizer: optim.Optimizer, gradient: torch.Tensor, *, lr_scale: float = 1, num_steps: int = _NUM_STEPS
 ) -> tuple[torch.Tensor, float]:
     """Returns what the last step has subtracted from each group's weights, and the rate after it. As in a run,
     ``lr_scale`` applies from the second step on."""
@@ -83,7 +97,7 @@ def _run_trial(
     ]
     clone = optimizers.clone_optimizer(copy_settings(vars(optimizer)), type(optimizer), groups)
     with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
-        for step in range(_NUM_STEPS):
+        for step in range(num_steps):
             before = torch.stack(weights).detach()
             for weight in weights:
                 weight.grad = gradient.to(device, copy=True)

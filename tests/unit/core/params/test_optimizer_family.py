@@ -40,13 +40,30 @@ class NoisyAdam(optim.Adam):
         super().step()
 
 
+class LibraryRMSprop(optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                square = self.state[parameter].setdefault("square", torch.zeros_like(parameter))
+                square.lerp_(parameter.grad.square(), 0.1)
+                parameter -= group["lr"] * parameter.grad / (square.sqrt() + 1e-8)
+
+
 CLASSES = {
     OptimizerFamily.SGD: [optim.SGD, ClippingSGD, CustomSGD],
     OptimizerFamily.ADAM: [
-        *(optim.AdamW, optim.SparseAdam, optim.RMSprop, optim.Adamax, optim.NAdam, optim.RAdam),
-        *(CustomAdamW, NoisyAdam, partial(optim.RMSprop, momentum=0.9, weight_decay=0.01)),
+        *(optim.AdamW, optim.SparseAdam, optim.Adamax, optim.NAdam, optim.RAdam),
+        *(CustomAdamW, NoisyAdam),
     ],
     OptimizerFamily.OTHER: [
+        optim.RMSprop,
+        partial(optim.RMSprop, momentum=0.9, weight_decay=0.01),
+        LibraryRMSprop,
+        optim.ASGD,
         optim.Rprop,
         optim.Adagrad,
         optim.Adadelta,
