@@ -594,6 +594,13 @@ class Job:
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --trust-network SCRIPT",
     ).with_default(False)
+    kv_cache: str | None = Option(
+        "--kv-cache WHETHER", one_of(("on", "off")), HelpGroup.TUNING,
+        help="with --layout, on: models of Transformers fill their key-value cache, so their attention layers stay in "
+        "the worker; off: a script that needs this fails",
+        default_help="on if the script needs it",
+        identifies_job=False,
+    ).with_default(None)
     # Add a new option here, at the end: programs may pass the others by position.
     # fmt: on
 

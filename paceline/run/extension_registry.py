@@ -46,7 +46,7 @@ class ExtensionRegistry:
 
             worker.extensions.append(TrialMeter(worker))
         if remote_stages is not None:
-            remote_stages.attach(worker.runtime, notify_user)
+            remote_stages.attach(worker.runtime, notify_user, keeps_cache=worker.job.kv_cache == "on")
             worker.extensions.append(remote_stages)
         elif context is not None and context.job.stages > 1:
             from paceline.extensions.layouts.local_pipeline import LocalPipelineExtension

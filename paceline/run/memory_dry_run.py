@@ -128,7 +128,7 @@ class MemoryEstimateRun(Run):
     def wrap(self, *objects: Any, **_: Any) -> Any:
         for item in objects:
             if isinstance(item, nn.Module):
-                self._estimator.install_simulated_pipeline(item, lambda _: None)
+                self._estimator.install_simulated_pipeline(item, lambda _: None, keeps_cache=self._job.kv_cache == "on")
                 self.models.append(item)
             elif isinstance(item, optim.Optimizer):
                 self._optimizers += inner_optimizers(item)

@@ -37,7 +37,7 @@ def run_with_corrected_options(command: Callable[[Flags], int], flags: Flags) ->
 
 def find_correctable_options(job: Job, settings: RunOptions) -> set[str]:
     """Returns the options that the script may correct. The user has set none of them."""
-    if not job.is_ddp_script:
-        return set()
-    options = ["script_kind", "process_groups", *["workers"] * (job.engine == "local")]
+    options = ["kv_cache"]
+    if job.is_ddp_script:
+        options = ["script_kind", "process_groups", *["workers"] * (job.engine == "local")]
     return {option for option in options if not settings.is_set_by_user(option)}

@@ -1,21 +1,27 @@
 """Turns off the key-value cache of Transformers' models (5.27), which cannot be sent to other processes.
 
 These models fill a cache in every call by default, although only text generation reads it. If the script
-does read it, the worker repeats that call with a cache.
+does read it, the worker repeats that call with a cache. If a repetition would give another cache, as after an optimizer
+step, the run starts again with ``--kv-cache on``, which leaves the cache on, and its layers in the worker.
 """
 
 from __future__ import annotations
 
+import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
-from copy import deepcopy
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, SupportsIndex, TypeVar
 from weakref import WeakKeyDictionary
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
+
+from paceline.core.params.flat_layout import is_remote
+from paceline.errors import ConfigError
 
 T = TypeVar("T")
 _CACHE_NAMES = ("cache", "past_key_values")  # the second is that of earlier versions
@@ -39,17 +45,30 @@ def call_without_default_cache(
     for value in (*args, *kwargs.values()):
         if isinstance(value, _DeferredCache):
             value.fill()
-    if _is_filling_cache.get() or any(kwargs.get(name) is not None for name in _CACHE_NAMES):
+    if _is_filling_cache.get() or _has_cache_argument(args, kwargs):
         return call()
     caching = [module for module in find_transformers(model) if getattr(module.config, "use_cache", False)]
-    defer_cache = partial(_defer_cache, [module.config for module in caching])
+    if not caching:
+        return call()
+    defer_cache = partial(_defer_cache, [module.config for module in caching], _read_random_states())
     with _override_use_cache([module.config for module in caching], False), ExitStack() as hooks:
         for module in caching:
             hooks.enter_context(module.register_forward_hook(defer_cache, with_kwargs=True))
         output = call()
-    if caching:  # the pipeline rebuilds the output, without the hook's cache
-        defer_cache(model, args, kwargs, output)
+    defer_cache(model, args, kwargs, output)  # the pipeline rebuilds the output, without the hook's cache
     return output
+
+
+def is_call_with_cache(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    return _is_filling_cache.get() or bool(kwargs.get("use_cache")) or _has_cache_argument(args, kwargs)
+
+
+def cache_needed_error() -> ConfigError:
+    return ConfigError(
+        "the script uses the model's key-value cache, which --layout has turned off",
+        why="layers that fill a cache cannot run in other processes; --kv-cache on keeps them in the worker",
+        required_options={"kv_cache": "on"},
+    )
 
 
 def expire_deferred_caches() -> None:
@@ -76,14 +95,48 @@ def _override_use_cache(configs: Sequence[Any], value: bool) -> Iterator[None]:
         yield
 
 
-def _defer_cache(configs: Sequence[Any], module: nn.Module, args: Any, kwargs: dict[str, Any], output: Any) -> None:
-    name = next((name for name in _CACHE_NAMES if name in getattr(output, "__dataclass_fields__", ())), "")
-    if not name or getattr(output, name) is not None or kwargs.get("use_cache") is not None:
+def _has_cache_argument(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    is_named = any(kwargs.get(name) is not None for name in _CACHE_NAMES)
+    return is_named or any(isinstance(value, _find_cache_class()) for value in args)
+
+
+def _find_cache_class() -> Any:
+    """Returns () unless the script has imported Transformers."""
+    return getattr(sys.modules.get("transformers.cache_utils"), "Cache", ())
+
+
+def _read_random_states() -> list[bytes]:
+    gpu_states = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    return [state.numpy().tobytes() for state in (torch.get_rng_state(), *gpu_states)]
+
+
+def _read_versions(module: nn.Module, arguments: Any) -> list[int]:
+    """The result changes if the script writes to the parameters or arguments, or calls ``train()`` or ``eval()``."""
+    tensors = [each for each in (*module.parameters(), *pytree.tree_leaves(arguments)) if isinstance(each, Tensor)]
+    versions = [tensor._version for tensor in tensors if not (is_remote(tensor) or tensor.is_inference())]
+    return [module.training, *versions]
+
+
+def _defer_cache(
+    configs: Sequence[Any],
+    random_states: list[bytes],
+    module: nn.Module,
+    args: Any,
+    kwargs: dict[str, Any],
+    output: Any,
+) -> None:
+    """``random_states``: from before the call."""
+    fields = [*getattr(output, "__dataclass_fields__", ())]
+    name = next((name for name in _CACHE_NAMES if name in fields), "")
+    if not name or getattr(output, name) is not None or kwargs.get("use_cache") is not None or _is_filling_cache.get():
         return
     is_grad_enabled = torch.is_grad_enabled()
     autocast = torch.autocast("cpu", torch.get_autocast_dtype("cpu"), torch.is_autocast_enabled("cpu"))
+    versions = _read_versions(module, (args, kwargs))
 
     def repeat_call() -> Any:
+        if _read_versions(module, (args, kwargs)) != versions:
+            raise cache_needed_error()
         with (
             _override_use_cache(configs, True),
             torch.set_grad_enabled(is_grad_enabled),
@@ -93,23 +146,28 @@ def _defer_cache(configs: Sequence[Any], module: nn.Module, args: Any, kwargs: d
             stack.callback(_is_filling_cache.reset, _is_filling_cache.set(True))
             return getattr(module(*args, **kwargs), name)
 
-    if not _is_filling_cache.get():
-        object.__setattr__(output, name, cache := _DeferredCache())
+    setattr(output, name, cache := _DeferredCache())
+    if isinstance(output, OrderedDict):  # the script may index an output like a tuple
+        for later in filter(output.__contains__, fields[fields.index(name) + 1 :]):
+            output.move_to_end(later)
+    if _read_random_states() == random_states:  # dropout would draw other masks
         _fill_by_cache[cache] = repeat_call
 
 
 class _DeferredCache:
-    """Becomes the real cache when it is first used."""
+    """Becomes the real cache when it is first used. Raises ConfigError if its call cannot be repeated."""
 
     def fill(self) -> Any:
         if (cache := _fill_by_cache.pop(self, lambda: None)()) is None:
-            raise AttributeError("with --layout, pass use_cache=True to read a model's cache after an optimizer step")
+            raise cache_needed_error()
         self.__dict__ = vars(cache)
         self.__class__ = type(cache)
         return self
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # as when torch asks whether this is a tensor or a named tuple
+        # Libraries ask each value of an output whether it is a tensor, a dict or a named tuple.
+        is_type_test = hasattr(Tensor, name) or hasattr(dict, name)
+        if name.startswith("_") or (is_type_test and not hasattr(_find_cache_class(), name)):
             raise AttributeError(name)
         return getattr(self.fill(), name)
 
@@ -119,8 +177,8 @@ class _DeferredCache:
     def __iter__(self) -> Iterator[Any]:
         return iter(self.fill())
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        return deepcopy(self.fill(), memo)
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:  # for copy, deepcopy and torch.save
+        return self.fill().__reduce_ex__(protocol)
 
 
 _fill_by_cache = WeakKeyDictionary[_DeferredCache, Callable[[], Any]]()

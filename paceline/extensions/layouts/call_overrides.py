@@ -35,10 +35,16 @@ def list_overridden_models() -> list[nn.Module]:
     return [*_overrides_by_method["__call__"]]
 
 
+def _find_override(model: nn.Module, method: str) -> ModelCallOverride | None:
+    """Keeps the table out of the wrapper's globals, where ``reachable_state.py`` would take it for the model's state,
+    although a garbage collection changes it."""
+    return _overrides_by_method[method].get(model)
+
+
 def _wrap_method(original: Callable[..., Any], method: str) -> Callable[..., Any]:
     @wraps(original)
     def call(model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        run = None if torch.compiler.is_compiling() else _overrides_by_method[method].get(model)
+        run = None if torch.compiler.is_compiling() else _find_override(model, method)
         if run is None:
             return original(model, *args, **kwargs)
         return run(model, args, kwargs, partial(original, model, *args, **kwargs))

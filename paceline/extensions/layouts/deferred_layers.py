@@ -320,5 +320,5 @@ def _encode_argument(inputs: list[Tensor], x: Tensor, leaf: Any) -> Any:
             return f"{type(leaf).__name__} {str(leaf).removeprefix('torch.')}".encode()
     raise TypeError(
         f"a layer gets a {type(leaf).__name__}, but only tensors, numbers and strings can be sent to other processes; "
-        "if it is a Hugging Face model's cache, do not pass use_cache=True",
+        "a Hugging Face model's cache is on with use_cache=True or --kv-cache on",
     )

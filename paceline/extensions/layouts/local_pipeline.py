@@ -38,6 +38,7 @@ class LocalPipelineExtension(Extension):
             )
         else:
             pipeline = install_model_pipeline(model, num_stages, num_microbatches, self._notify_user, waiting)
+        pipeline.keeps_cache = self._context.job.kv_cache == "on"
         atexit.register(self._report_peak_memory_or_nonuse, pipeline)
         self._pipelines.append(pipeline)
 

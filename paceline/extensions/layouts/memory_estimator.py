@@ -78,12 +78,15 @@ class MemoryEstimator:
             for model, _ in self._pipelined_models:
                 remove_call_overrides(model)
 
-    def install_simulated_pipeline(self, model: nn.Module, notify_user: Callable[[str], None]) -> None:
+    def install_simulated_pipeline(
+        self, model: nn.Module, notify_user: Callable[[str], None], *, keeps_cache: bool = False
+    ) -> None:
         """Assigns the model's layers to pipeline stages as in a real run, but computes all layers in this process.
         Raises ConfigError."""
         if any(parameter.device.type != "cpu" for parameter in model.parameters()):
             raise ConfigError(f"{type(model).__name__} is on a GPU, and only the memory of CPUs is planned")
         pipeline = install_model_pipeline(model, self._num_stages, 1, notify_user)
+        pipeline.keeps_cache = keeps_cache
         pipeline.compute_layers = partial(self._run_layers_tracking_activations, pipeline)  # type: ignore[method-assign]
         pipeline.choose_layers_to_pipeline = partial(  # type: ignore[method-assign]
             propose_layer_chain, num_stages=self._num_stages, has_separate_memory=self._has_separate_memory

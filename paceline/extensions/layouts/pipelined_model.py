@@ -101,6 +101,7 @@ class PipelinedModel:
     worker computes all layers itself."""
 
     has_separate_memory = False
+    keeps_cache = False  # True with ``--kv-cache on``
 
     def __init__(
         self,
@@ -146,8 +147,13 @@ class PipelinedModel:
     ) -> Any:
         pipelined_call = partial(self._call_pipelined, model, args, kwargs, original_call)
         if model.training and torch.is_grad_enabled():
-            return call_without_default_cache(model, args, kwargs, pipelined_call)
+            return self._apply_cache_option(model, args, kwargs, pipelined_call)
         return pipelined_call() if self._is_eval_pipelined else original_call()
+
+    def _apply_cache_option(
+        self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], call: Callable[[], Any]
+    ) -> Any:
+        return call() if self.keeps_cache else call_without_default_cache(model, args, kwargs, call)
 
     def _call_pipelined(
         self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], original_call: Callable[[], Any]
@@ -246,6 +252,7 @@ class PipelinedModel:
             np.random.set_state(rng_states[1])
             trial = install_model_pipeline(model, self._num_stages, self._num_micro_batches, raise_runtime_error)
             trial.is_planned = True
+            trial.keeps_cache = self.keeps_cache
             trial.stage_resources = self.stage_resources
             if chain is not None:
                 # ``uses_rng=False`` keeps the pipeline from drawing a seed from the RNG.

@@ -55,6 +55,7 @@ class RemotePipelinedModel(PipelinedModel):
         self._starter = starter
         self._is_eval_pipelined = True
         self._is_in_call = False
+        self._is_call_with_cache = False
         intercept_calls(model, self)
 
     def call_model(
@@ -63,9 +64,10 @@ class RemotePipelinedModel(PipelinedModel):
         if self._is_in_call:
             return original_call()
         self._is_in_call = True
+        self._is_call_with_cache = attention_cache.is_call_with_cache(args, kwargs)
         try:
             pipelined_call = partial(self._call_pipelined, model, args, kwargs, original_call)
-            return attention_cache.call_without_default_cache(model, args, kwargs, pipelined_call)
+            return self._apply_cache_option(model, args, kwargs, pipelined_call)
         finally:
             self._is_in_call = False
 
@@ -106,7 +108,7 @@ class RemotePipelinedModel(PipelinedModel):
         self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], original_call: Callable[..., Any]
     ) -> Any:
         # The layers' settings were recorded at the first batch, without a cache.
-        change = attention_cache.call_without_default_cache(model, (), {}, self._describe_layer_change)
+        change = self._apply_cache_option(model, (), {}, self._describe_layer_change)
         uses_stages = not (change or attention_cache.needs_cache(model, args, kwargs))
         return original_call(use_cache=False) if uses_stages else original_call()
 
@@ -119,6 +121,8 @@ class RemotePipelinedModel(PipelinedModel):
             try:
                 return run_with_deferred_layers(self._layers, original_call, self.compute_layers)
             except LayerNotDeferrableError as error:
+                if self._is_call_with_cache and not self.keeps_cache:
+                    raise attention_cache.cache_needed_error() from None
                 why = error.why or why
         raise ConfigError(LAYER_USE_CHANGED_TEXT, why=why, fix="run without --layout")
 

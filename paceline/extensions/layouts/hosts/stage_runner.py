@@ -118,8 +118,9 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
         self._deferred_wrap_calls: list[Callable[[], None]] = []
         self._has_assigned_layers = False
 
-    def attach(self, worker: WorkerRuntime, notify_user: Callable[..., None]) -> None:
+    def attach(self, worker: WorkerRuntime, notify_user: Callable[..., None], *, keeps_cache: bool) -> None:
         self._worker = worker
+        self._keeps_cache = keeps_cache
         self._notify_user = notify_user
 
     def before_wrap(self, objects: Sequence[Any]) -> None:
@@ -134,6 +135,7 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
                 self._notify_user,
                 starter=self,
             )
+            self._pipeline.keeps_cache = self._keeps_cache
 
     def defer_wrap(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> bool:
         if is_deferred := self._may_move_to_remote_stage(item):

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from paceline.errors import ConfigError
 from paceline.extensions.layouts.attention_cache import expire_deferred_caches
 from tests.support.layouts.thread_stages import ThreadStages
 
@@ -63,8 +64,21 @@ def test_decoding_with_cache_equals_one_process(options, architectures) -> None:
         assert model.config.use_cache
         assert "evaluates the model alone" in stages.notices[-1]
         expire_deferred_caches()
-        with pytest.raises(AttributeError, match="use_cache=True"):
+        assert not hasattr(unread.cache, "detach")
+        with pytest.raises(ConfigError, match="key-value cache"):
             unread.cache.get_seq_length()
+
+
+@pytest.mark.parametrize("use", ["read", "passed"])
+def test_training_with_cache_asks_for_option(use, architectures) -> None:
+    (model, _), other = (architectures.build("llama") for _ in range(2))
+    ids = architectures.make_batches("llama")[0]["input_ids"]
+    with closing(ThreadStages([other])) as stages:
+        stages.spread(model, 1)
+        output = model(ids)
+        with pytest.raises(ConfigError) as raised:
+            len(output.cache) if use == "read" else model(ids, cache=architectures.transformers.DynamicCache())
+    assert raised.value.required_options == {"kv_cache": "on"}
 
 
 def test_layout_that_spreads_little_names_cause(architectures) -> None:
