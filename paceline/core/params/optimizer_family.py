@@ -55,7 +55,7 @@ def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
 
 
 def _has_unlisted_torch_base(optimizer_class: type) -> bool:
-    """RMSprop and Adagrad, for example, lose 2 points with the factor in ``benchmarks.final_model``."""
+    """RMSprop and Adagrad, for example, lose 2 to 4 points with the factor in ``benchmarks.final_model``."""
     torch_bases = {base for base in optimizer_class.__mro__ if base.__module__.startswith("torch.optim.")}
     return not torch_bases <= {optim.Optimizer, *_FAMILY_BY_CLASS}
 

@@ -150,7 +150,8 @@ def _defer_cache(
     if isinstance(output, OrderedDict):  # the script may index an output like a tuple
         for later in filter(output.__contains__, fields[fields.index(name) + 1 :]):
             output.move_to_end(later)
-    if _read_random_states() == random_states:  # dropout would draw other masks
+    # Dropout would draw other masks. In an evaluation, only the pipeline draws a number: the seed of its stages.
+    if not any(each.training for each in module.modules()) or _read_random_states() == random_states:
         _fill_by_cache[cache] = repeat_call
 
 

@@ -14,7 +14,7 @@ from paceline.protocol.hosts.invitations import Invitation, format_invitation
 
 INVITATION = Invitation("example.org", 29500, bytes(range(32)), bytes(range(100, 132)))
 TEXT = format_invitation(INVITATION)
-MAIL = "\r\n".join(["Hi,", "", *(f"  > {line}" for line in textwrap.wrap(TEXT, 60)), "", "y", "Ann"])
+QUOTED_MESSAGE = "\r\n".join(["Hi,", "", *(f"  > {line}" for line in textwrap.wrap(TEXT, 60)), "", "y", "Ann"])
 
 
 @pytest.fixture
@@ -62,7 +62,12 @@ def open_pipe():
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "text",
-    [f"{MAIL}\r", f"{TEXT[:80]}\n{TEXT[80:]}\n", f"{TEXT[:80]}x\x7f{TEXT[80:]}\x04", f"{TEXT}\n" + "y\n" * 40_000],
+    [
+        f"{QUOTED_MESSAGE}\r",
+        f"{TEXT[:80]}\n{TEXT[80:]}\n",
+        f"{TEXT[:80]}x\x7f{TEXT[80:]}\x04",
+        f"{TEXT}\n" + "y\n" * 40_000,
+    ],
     ids=["mail", "two lines", "backspace and Ctrl-D", "long thread"],
 )
 def test_prompt_takes_whole_paste(paste, text):
@@ -75,7 +80,7 @@ def test_prompt_refuses_cut_invitation(paste):
         paste(f"{TEXT[:80]}\n")
 
 
-@pytest.mark.parametrize("text", [MAIL, TEXT], ids=["mail", "no line break"])
+@pytest.mark.parametrize("text", [QUOTED_MESSAGE, TEXT], ids=["mail", "no line break"])
 def test_open_pipe_is_read_to_end_of_invitation(open_pipe, text):
     assert read_invitation(open_pipe(text)) == INVITATION
 

@@ -25,7 +25,7 @@ def call(model, *args, **kwargs):
 @pytest.mark.parametrize(
     "read", [lambda output: output[1], lambda output: copy(output.cache), lambda output: deepcopy(output["cache"])]
 )
-def test_cache_is_that_of_its_call_after_later_calls(read):
+def test_cache_survives_later_calls(read):
     model, ids = build()
     with torch.no_grad():
         output = call(model, ids, output_hidden_states=True)
