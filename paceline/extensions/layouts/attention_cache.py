@@ -106,7 +106,7 @@ def _find_cache_class() -> Any:
 
 
 def _read_random_states() -> list[bytes]:
-    gpu_states = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    gpu_states = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
     return [state.numpy().tobytes() for state in (torch.get_rng_state(), *gpu_states)]
 
 
