@@ -13,6 +13,8 @@ from typing import Literal, TypeVar, get_args
 
 import msgspec
 
+from paceline.errors import WARNING_PREFIX
+
 T = TypeVar("T")
 
 
@@ -221,6 +223,11 @@ class Notice(msgspec.Struct, frozen=True, tag="notice"):
     ends_run: bool = False  # True if this notice reports a process death that ends the run
     subkind: str | None = None  # a key of KIND_BY_SUBKIND, or ""; None in old runs (report/old_notices.py)
 
+    @property
+    def is_detail(self) -> bool:
+        """True if the notice is only for the run's log, and not for the terminal. A warning is never a detail."""
+        return (self.subkind or self.kind) in _DETAILS and not self.text.startswith(WARNING_PREFIX)
+
 
 # The notices that code must tell from others of their kind. Users' programs read the kinds, so those do not change.
 KIND_BY_SUBKIND = {
@@ -230,6 +237,17 @@ KIND_BY_SUBKIND = {
     "failed_after_move": "died",  # the script has failed on the machine to which its rank has moved
     "unwrapped": "warning",  # the script never called run.wrap
     "not_compared": "compared",  # the check of the first step was skipped
+    "standby": "machine",  # names the machine that would take over, and the command that watches the run there
+    "skipped_epochs": "resume",
+    "back_after_move": "back",
+    "detail": "note",  # any other notice that is only for the log
+}
+
+# The kinds and subkinds that need no action from the user, or belong to a change that has a line of its own.
+_DETAILS = {
+    *("compared", "not_compared", "unchecked"),
+    *("join", "leave", "move", "back_after_move", "skipped_epochs"),
+    *("standby", "bottleneck", "detail"),
 }
 
 

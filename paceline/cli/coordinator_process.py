@@ -154,8 +154,9 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         supervisor = Supervisor(
             starter, job, program, argv=[str(program.path), *program.args], files=config.file_snapshot
         )
+        has_random_hashes = job.workers > 1 and os.environ.get("PYTHONHASHSEED", "random") in ("", "random")
         try:
-            return supervisor.run(resume, on_record)
+            return supervisor.run(resume, on_record, _HASH_SEED_NOTE if has_random_hashes else "", "detail")
         except UsageError as error:
             if error.required_options == {"script_kind": "wrap"} and "script_kind" in config.init_options:
                 raise RestartRequestError(error.what, error.required_options) from None
@@ -165,8 +166,6 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         consoles.append(console)
         if resume is not None:
             announce_resume(resume, config.file_snapshot, console)
-        if job.workers > 1 and os.environ.get("PYTHONHASHSEED", "random") in ("", "random"):
-            console.log(_HASH_SEED_NOTE)
         console.log(
             describe_coordinator_address(
                 host,

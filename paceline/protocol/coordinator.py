@@ -57,6 +57,8 @@ class _WorkerStatus:
     host: str = ""  # the machine to which the worker was added or moved; "" for other workers
     has_moved: bool = False  # the rank is on another machine than that on which it last made progress
     has_failed_since_move: bool = False
+    move_reason: str = ""  # why the launcher is ending the healthy process of this rank, to start it elsewhere
+    is_moving: bool = False  # the last process was ended for that reason, and the next has not made progress yet
     is_leaving: bool = False  # the launcher has asked the worker to leave the run
     script_finished: bool = False  # the user's script has ended
     process_exited: bool = False  # the worker's process has ended, and will not be replaced
@@ -144,6 +146,11 @@ class Coordinator:
         return {rank for rank, worker in self._workers.items() if worker.is_joining}
 
     @property
+    def moving_workers(self) -> set[int]:
+        """The workers that start again on another machine, although they have not failed."""
+        return {rank for rank, worker in self._workers.items() if worker.is_moving or worker.move_reason}
+
+    @property
     def _have_all_workers_exited(self) -> bool:
         return all(worker.process_exited for worker in self._workers.values())
 
@@ -195,13 +202,15 @@ class Coordinator:
                 worker.num_step_reports += 1
                 if worker.has_made_progress:
                     was_replaced = worker.consecutive_deaths > 0
+                    kind = "back_after_move" if worker.is_moving else "back"
                     worker.consecutive_deaths = 0
+                    worker.is_moving = False
                     worker.is_new = False
                     worker.has_moved = False
                     worker.has_failed_since_move = False
                     self._server_scaler.consecutive_deaths_by_server.clear()
                     self._consecutive_deaths_by_party.clear()
-                    return [ShowMessage("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
+                    return [ShowMessage(kind, f"worker {rank} trains again", "worker", rank)] if was_replaced else []
             case messages.ProcessJoined(epoch=epoch):
                 worker.is_joining = False
                 return [ShowMessage("join", f"worker {rank} has joined the others, in epoch {epoch}", "worker", rank)]
@@ -345,6 +354,10 @@ class Coordinator:
             outcome = _OUTCOME_BY_ERROR_CLASS.get(error_class, "another takes its place")
             failure = worker.failure or death
             worker.failure = None
+            worker.is_moving = bool(worker.move_reason) and failure.error_class == "WorkersLost"
+            if worker.is_moving:  # the proxy may have reported the end of its link first
+                failure = messages.ProcessFailed("WorkersLost", worker.move_reason)
+            worker.move_reason = ""
             what = f"worker {rank} has ended" if failure.exception in self._seen_exception_texts else failure.what
             return self._replace_or_drop_worker(rank, worker, what, failure, outcome)
         worker.process_exited = True
@@ -381,11 +394,14 @@ class Coordinator:
         is_expendable = self._is_expendable(rank)
         was_removed = is_expendable and rank not in self._desired_ranks
         may_restart = max(worker.consecutive_deaths, worker.num_nonfinite_restarts) <= self._max_restarts
-        if may_restart and not (was_removed or self._is_interrupt_requested):
+        if (may_restart or worker.is_moving) and not (was_removed or self._is_interrupt_requested):
             if failure.error_class == _FAILED_AFTER_MOVE:
                 warning = self._format_failed_start(rank, "its place is kept", failure)
                 return [ShowMessage("failed_after_move", warning, "worker", rank), ReplaceProcess(rank)]
+            if worker.is_moving:
+                return [ShowMessage("move", what, "worker", rank), ReplaceProcess(rank)]
             return replacement_effects("worker", rank, what, outcome)
+        worker.is_moving = False
         worker.is_permanently_lost = True
         self.has_lost_worker_in_stop = self._is_interrupt_requested
         num_remaining = sum(not (other.is_permanently_lost or other.is_leaving) for other in self._workers.values())
@@ -489,6 +505,7 @@ class Coordinator:
             self._desired_ranks.discard(rank)
             self._workers[rank].failure = messages.ProcessFailed(_REMOVED, change.reason)
             return [KillWorker(rank)]
+        self._workers[rank].move_reason = change.reason
         what = change.reason or f"{format_worker_name(rank, change.host)} is lost"
         failure = messages.ProcessFailed("WorkersLost" if self._has_fixed_ranks else "NotBack", what)
         return [*self._on_worker_failure(rank, self._workers[rank], failure), KillWorker(rank)]

@@ -7,6 +7,7 @@ lacks, it is the first worker that reports them. A worker leaves out whatever ma
 from __future__ import annotations
 
 import math
+import re
 import shlex
 from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
@@ -28,6 +29,7 @@ class _Difference(NamedTuple):
     detail: str = ""
     argument: str = ""  # for the command that fixes it
     peer: str = ""  # the machine that it was compared with, unless that is the coordinator's
+    is_harmless: bool = False  # another patch version of a package
 
 
 class _Report(NamedTuple):
@@ -50,6 +52,7 @@ class InputComparison:
         self._machine_by_host_id = dict[str, str]()
         self._first_reports = dict[tuple[_Kind, object], _Report]()  # (kind, name) -> the first report that has it
         self._warned = set[tuple[str, _Kind, str]]()  # (machine, kind, name)
+        self._details = list[str]()
 
     def add_report(
         self, rank: int, machine: str, inputs: InputsRead, expected: InputFingerprints, now_s: float
@@ -76,13 +79,21 @@ class InputComparison:
             for difference in (*self._compare_fingerprints(report), *self._compare_datasets(report, reports)):
                 if (key := (report.machine, difference.kind, difference.name)) not in self._warned:
                     self._warned.add(key)
-                    differences_by_machine.setdefault(report.machine, []).append(difference)
+                    if difference.is_harmless:
+                        self._details.append(f"{report.machine} has {_describe_differences([difference])}")
+                    else:
+                        differences_by_machine.setdefault(report.machine, []).append(difference)
         deferred, self._deferred_warnings = self._deferred_warnings, []
         if deferred and any(kind in ("file", "data set") for _, kind, _ in self._warned):
             deferred.clear()
         return (
             [self._format_warning(differences_by_machine, reports), *deferred] if differences_by_machine else deferred
         )
+
+    def pop_details(self) -> list[str]:
+        """Returns the differences that ``pop_warnings`` has found and left out, for the run's log."""
+        details, self._details = self._details, []
+        return details
 
     def _compare_fingerprints(self, report: _Report) -> Iterator[_Difference]:
         found = report.inputs.fingerprints
@@ -104,7 +115,8 @@ class InputComparison:
             first = self._first_reports.setdefault(("package", name), report)
             if (wanted := report.expected.packages.get(name, first.inputs.fingerprints.packages[name])) != version:
                 peer = first.machine * (name not in report.expected.packages)
-                yield _Difference("package", name, f"{version}, not {wanted}", f"{name}=={wanted}", peer)
+                is_harmless = _major_and_minor(version) == _major_and_minor(wanted)
+                yield _Difference("package", name, f"{version}, not {wanted}", f"{name}=={wanted}", peer, is_harmless)
 
     def _compare_datasets(self, report: _Report, reports: list[_Report]) -> Iterator[_Difference]:
         for index, dataset in report.inputs.datasets.items():
@@ -151,6 +163,12 @@ class InputComparison:
                 "build the data set from the same files, listed with sorted(...), and with one seed for all workers; "
                 "or, if each machine has data of its own, run with --data own"
             )
+
+
+def _major_and_minor(version: str) -> str:
+    """Returns "2.4" for "2.4.6+cpu", and a version of another form as it is."""
+    match = re.match(r"\d+\.\d+", version)
+    return match[0] if match else version
 
 
 def _describe_dataset_difference(dataset: DatasetSamples, reference: DatasetSamples) -> str:

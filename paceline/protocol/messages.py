@@ -277,6 +277,7 @@ class ScaleResponse(Message, frozen=True, tag=42):
 
 SHOW_ONCE = "once"  # the kind of a UserNotice that is shown only once, even if several workers send it
 NOTE_ONCE = "note_once"  # the same for a note, which is no warning
+AWAITS_RESTART = "awaits_restart"  # the kind of a UserNotice that a proxy waits for its worker to start again
 STAGE_IDLE = "stage_idle"  # the kind of a UserNotice for the summary: each stage's idle time, as "62 69" per cent
 UNWRAPPED = "unwrapped"  # the kind of a UserNotice that the script trains without run.wrap; shown at most once
 

@@ -10,7 +10,7 @@ from paceline.errors import WARNING_PREFIX
 from paceline.events import AutomaticCheckpoint, Epoch, LoggedEvent, Notice, RunInfo, Wrapped
 from paceline.report.old_notices import has_subkind
 
-_STATE_AFTER = {"died": "down", "back": "training", "join": "training", "leave": ""}
+_STATE_AFTER = {"died": "down", "move": "starting", "back": "training", "join": "training", "leave": ""}
 
 
 class TimelineSpan(msgspec.Struct, frozen=True):

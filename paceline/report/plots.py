@@ -16,6 +16,7 @@ from paceline.report.metric_series import (
     read_metric_series,
     smooth_series,
 )
+from paceline.report.old_notices import has_subkind
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -238,7 +239,7 @@ def describe_final_loss(series: BinnedMetricSeries) -> str:
 
 def _draw_death_and_resume_markers(axes: Axes, series: BinnedMetricSeries, events: Path) -> None:
     """Draws a vertical line at each step where a process died or the run was resumed."""
-    notices = [notice for notice in read_records(events, Notice) if notice.kind in EVENT_MARKERS]
+    notices = [each for each in read_records(events, Notice) if each.kind == "died" or has_subkind(each, "restart")]
     for kind, (color, marker, label) in EVENT_MARKERS.items():
         steps = [np.interp(notice.time_s, series.time_s, series.step) for notice in notices if notice.kind == kind]
         if steps:

@@ -19,7 +19,7 @@ import msgspec
 
 from paceline.config import config_file
 from paceline.errors import PacelineError, UsageError
-from paceline.events import Metric, Notice, RunInfo, Summary, Wrapped, read_records
+from paceline.events import Metric, RunInfo, Summary, Wrapped, read_records
 from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directories, is_locked
 
 MAX_TAIL_BYTES = 64 * 1024
@@ -154,10 +154,6 @@ def find_run(directory: Path, query: str | None) -> RunDirectoryContents:
 def read_run_parameter_count(directory: Path) -> int:
     """Returns the number of parameters of all models that the run has trained, 0 if unknown."""
     return sum(wrapped.parameters for wrapped in read_records(directory / "events.jsonl", Wrapped))
-
-
-def read_last_notices(directory: Path, max_records: int) -> list[Notice]:
-    return _read_last_records(directory / "events.jsonl", Notice, max_records)
 
 
 def _sorted_run_directories(directory: Path) -> list[Path]:

@@ -80,7 +80,7 @@ def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str], local_ad
         worker.extensions.append(TrialMeter(worker))
     adapt_libraries(worker)
     if worker.log.has_steps_to_replay:
-        notify = partial(runtime.show_notice, kind="note") if rank == 0 else lambda _: None
+        notify = partial(runtime.show_notice, kind="detail") if rank == 0 else lambda _: None
         StdoutSilencer(lambda: worker.log.has_steps_to_replay, notify, _REPLAY_NOTICE)
     with handle_failures, _finishing(worker):
         yield worker

@@ -85,7 +85,7 @@ class Run:
         # Each worker gets a seed of its own, except with ``--batches-per-step``, which seeds the RNG per batch.
         self._per_rank_seeder = PerRankSeeder(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         if self.worker is not None and self.worker.runtime.variable_calls.restart_reason:
-            StdoutSilencer(self._is_output_silenced, self._notify_user)
+            StdoutSilencer(self._is_output_silenced, lambda text: self._notify_user(text, "detail"))
         self._partial_sum_check = PartialSumCheck(self, self._notify_user)
 
     @property

@@ -13,12 +13,12 @@ import msgspec
 from paceline.cli.commands.run import create_console
 from paceline.cli.commands.run_monitor import poll_run
 from paceline.cli.parsing.options import OutputFlags
-from paceline.cli.terminal.console import format_result_line, with_timestamp
+from paceline.cli.terminal.console import Console, format_result_line, with_timestamp
 from paceline.cli.terminal.formatting import count_with_plural_noun, format_percent
 from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.process.process_config import decode_job
 from paceline.errors import HostError
-from paceline.events import RunInfo, Summary, read_records
+from paceline.events import Notice, Record, RunInfo, Summary, read_records
 from paceline.protocol.hosts.member_table import MemberState
 from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
 from paceline.starters.invitations.joined_agent import JoinedAgent
@@ -28,6 +28,8 @@ from paceline.starters.transfer_progress import TRANSFER_FILE, read_transfer
 _POLL_INTERVAL_S = 0.2
 _SESSION_CHECK_INTERVAL_S = 10.0
 _SHARE_INTERVAL_S = 60.0
+# Kinds of notices whose paths, commands and keys work only where the run was started.
+_KINDS_FOR_FIRST_MACHINE = ("checkpoint", "interrupt", "network")
 
 
 class JoinedMachine:
@@ -35,7 +37,7 @@ class JoinedMachine:
         self._agent = agent
         self._client = client
         self._directory = agent.config.run_directory
-        self._console = create_console(decode_job(agent.config.encoded_job), OutputFlags())
+        self._console = self._create_console()
         self._next_session_check_s = 0.0
         self._wait_reason = ""
 
@@ -57,12 +59,21 @@ class JoinedMachine:
 
     def _show_progress(self) -> Iterator[None]:
         yield from self._show_start()
+        # The first console's progress line is overdue by now, and would show the run's very first step.
+        self._console = self._create_console()
         next_share_s = time.monotonic() + _SHARE_INTERVAL_S
-        for _ in poll_run(self._directory, self._console):
+        for _ in poll_run(self._directory, self._show_record):
             if time.monotonic() > next_share_s:
                 next_share_s = time.monotonic() + _SHARE_INTERVAL_S
                 self._log_share()
             yield
+
+    def _create_console(self) -> Console:
+        return create_console(decode_job(self._agent.config.encoded_job), OutputFlags())
+
+    def _show_record(self, record: Record) -> None:
+        if not (isinstance(record, Notice) and record.kind in _KINDS_FOR_FIRST_MACHINE):
+            self._console(record)
 
     def _show_start(self) -> Iterator[None]:
         log = self._console.log

@@ -22,7 +22,7 @@ from paceline.core.checkpoint.host_parts import hosts_with_absent_parts
 from paceline.errors import UsageError
 from paceline.events import MachineStatus, Notice, read_records
 from paceline.protocol.machine_speeds import describe_link, format_seconds
-from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs, read_last_notices
+from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs
 from paceline.starters.ssh.part_fetching import fetch_parts
 from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
 
@@ -196,13 +196,15 @@ def _run_detail_rows(state: KnownRunState) -> list[tuple[str, str]]:
     if info is not None:
         rows += [("machine", _describe_machine(machine)) for machine in info.machine_statuses]
         rows.append(("bottleneck", info.bottleneck))
-    comparisons = [
-        notice for notice in read_records(run.directory / "events.jsonl", Notice) if notice.kind == "compared"
-    ]
+    notices = list(read_records(run.directory / "events.jsonl", Notice))
+    if state.status not in ("done", "failed", "interrupted"):
+        rows += [("standby", notice.text) for notice in notices if notice.subkind == "standby"][-1:]
+    comparisons = [notice for notice in notices if notice.kind == "compared"]
     rows += [("first step", notice.text.removeprefix("first step ")) for notice in comparisons[-1:]]
-    for notice in read_last_notices(run.directory, MAX_NOTICES_SHOWN):
+    for notice in [notice for notice in notices if not notice.is_detail][-MAX_NOTICES_SHOWN:]:
         rows.append(("event", f"{formatting.format_duration(notice.time_s)} after the start: {notice.text}"))
-    for name, relative_path in (("plot", "plots/loss.png"), ("logs", "logs"), ("config", "config.toml")):
+    files = {"plot": "plots/loss.png", "all events": "events.jsonl", "logs": "logs", "config": "config.toml"}
+    for name, relative_path in files.items():
         path = run.directory / relative_path
         rows.append((name, formatting.format_path_relative_to_cwd(path) if path.exists() else ""))
     return [(name, value) for name, value in rows if value]

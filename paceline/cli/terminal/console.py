@@ -59,8 +59,7 @@ _CURSOR_MOVE_PATTERN = re.compile(r"\x1b(?:\[[\d;]*[ABEFHfsu]|[78M])")
 _CLOSED_BAR_PATTERN = re.compile(r"\n\r +(?:\x1b\[A)+")  # how tqdm 4.70 erases a finished nested bar with spaces
 MAX_LOGGED_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
-# Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
-SILENT_NOTICE_KINDS = {"join", "leave", "resume", "failed", "died"}
+_KINDS_IN_HEADER_OR_ERROR = ("resume", "failed")  # of notices that the run's first or last lines already report
 _UNREADABLE_LOOPS_WARNING = format_warning(
     "with this Python, a replaced or resumed worker does not get the numbers of its `for` loops back",
     why="paceline reads them only in CPython 3.11 to 3.14. The `i` of `enumerate(loader)` begins at 0 again, and a "
@@ -112,7 +111,7 @@ class Console:
         self._pending_exception_messages = list[str]()
         self.summary: Summary | None = None
         self.run_directory: str | None = None
-        self.has_lost_process = False  # True if a process died during the run
+        self.has_lost_process = False  # True if a process died or moved during the run
         self.is_script_unwrapped = False  # True if the script has trained without run.wrap
 
     def __call__(self, record: Record) -> None:
@@ -179,24 +178,27 @@ class Console:
                     line += f" · gradients by {record.groups or 'shared memory'}"
                 self.log(f"{line} ({record.reason})" if record.reason else line)
             case Notice():
-                self.has_lost_process |= record.kind == "died"
+                self.has_lost_process |= record.kind in ("died", "move")
                 self.is_script_unwrapped |= has_subkind(record, "unwrapped")
-                # Hold back a worker's exception. It is printed later if the worker is replaced, else as the run's final
-                # error.
-                if record.kind == "raised":
-                    self._pending_exception_messages.append(with_timestamp(record.text))
-                elif self._is_quiet and (record.kind == "warning" or has_subkind(record, "not_compared")):
-                    new_screen(is_stderr=True).print(record.text, soft_wrap=True)
-                elif record.text.startswith(WARNING_PREFIX) or record.kind == "compared":
-                    self.log(record.text)
-                # Print a process's death only if training continues. Otherwise the run's final error reports it.
-                elif record.kind not in SILENT_NOTICE_KINDS or (record.kind == "died" and not record.ends_run):
-                    self.log(*self._pending_exception_messages)
-                    self._pending_exception_messages.clear()
-                    self.log(with_timestamp(record.text))
+                if not record.is_detail:
+                    self._print_notice(record)
             case Summary():
                 self.summary = record
                 self.clear_progress_line()
+
+    def _print_notice(self, notice: Notice) -> None:
+        # Hold back a worker's exception. It is printed later if the worker is replaced, else as the run's final error.
+        if notice.kind == "raised":
+            self._pending_exception_messages.append(with_timestamp(notice.text))
+        elif self._is_quiet and notice.kind == "warning":
+            new_screen(is_stderr=True).print(notice.text, soft_wrap=True)
+        elif notice.text.startswith(WARNING_PREFIX):
+            self.log(notice.text)
+        # Print a process's death only if training continues. Otherwise the run's final error reports it.
+        elif notice.kind not in _KINDS_IN_HEADER_OR_ERROR and not notice.ends_run:
+            self.log(*self._pending_exception_messages)
+            self._pending_exception_messages.clear()
+            self.log(with_timestamp(notice.text))
 
     def log(self, *lines: str | Text) -> None:
         """Prints paceline's own lines above the progress line. With --quiet, prints only warnings, to stderr."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
-from paceline.core.advice.slow_network import slow_network_advice
+from paceline.core.advice.slow_network import WINDOW_S, slow_network_advice
 from paceline.events import Summary
 
 HIGH_WAIT_FRACTION = 0.2  # if workers wait at least this fraction of their time, the user gets an explanation
@@ -12,9 +12,11 @@ SHORT_STEP_S = 0.01  # in steps shorter than this (seconds), waiting is mostly s
 
 
 def explain_waiting(job: Job, summary: Summary, cores: int, *, has_lost_worker: bool = False) -> str:
-    """Returns why workers waited, and what to change; "" if they hardly waited, or the reason is
-    unknown. ``cores``: the number of this machine's cores. ``has_lost_worker``: True if a worker was lost, so the
-    others may have waited for it."""
+    """Returns why workers waited, and what to change; "" if they hardly waited, the reason is unknown, or the run was
+    short. ``cores``: the number of this machine's cores. ``has_lost_worker``: True if a worker was lost or has moved,
+    so the others may have waited for it."""
+    if summary.seconds < WINDOW_S:
+        return ""  # the warm-up distorts the times, and there is little to gain
     if job.uses_torch_groups:
         return ""  # the waits within their collectives are not measured
     # With a codec, sending even less costs accuracy. And the time to detect a lost machine may count as the network's.

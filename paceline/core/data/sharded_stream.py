@@ -77,7 +77,7 @@ def by_shard_note(loader_id: int, source: ShardSource) -> tuple[str, str]:
         )
     where = {StageScope.GROUP: "on groups of them", StageScope.READER: "once in each process that reads"}.get(scope)
     note = f"note: the workers divide the {source.num_shards:,} shards of loader {loader_id}, in random order"
-    return "note", f"{note}; {name} runs {where}" if where else note
+    return ("note", f"{note}; {name} runs {where}") if where else ("detail", note)
 
 
 def read_whole_note(loader_id: int, source: ShardSource, reason: str, job: Job) -> str:

@@ -123,7 +123,7 @@ class ShardEndWaiter:
                     run_state.sharding_before_state_request[self._context.rank] = epoch_id
         if reason:
             text = f"worker {self._context.rank} gets no batches before epoch {self._components.progress.epoch + 1}"
-            self._context.channel.send(messages.UserNotice(f"{text}, since {reason}", "note"))
+            self._context.channel.send(messages.UserNotice(f"{text}, since {reason}", "detail"))
 
     def _start_next_shard(self, loader: int, epoch: int, sharding: int) -> bool:
         """Begins this worker's new shard after a dead worker's batches were divided among the others. Returns False if

@@ -13,6 +13,7 @@ import platform
 import signal
 import time
 from collections import deque
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -188,6 +189,8 @@ class Launcher:
     def _warn_of_different_inputs(self, now_s: float) -> None:
         for text in self._input_comparison.pop_warnings(now_s):
             self._reporter.warn(text)
+        for text in self._input_comparison.pop_details():
+            self._reporter.show_notice("detail", text)
 
     # --- the loop ---
 
@@ -223,9 +226,19 @@ class Launcher:
             alive = self._processes.live_pid_by_process
             totals = self._reporter.metrics_merger.time_breakdown_by_worker
             workers = self._reporter.name_hosts(self._worker_monitor.poll_statuses(alive, totals, now_s))
+            workers = list(self._correct_planned_absences(workers))
             self._reporter.show_worker_statuses(self._machine_monitor.add_machines(workers, totals, now_s))
             if notice := self._machine_monitor.take_notice():
                 self._reporter.show_notice("bottleneck", notice)
+
+    def _correct_planned_absences(self, statuses: Iterable[events.WorkerStatus]) -> Iterator[events.WorkerStatus]:
+        """A worker without a process or a link looks lost, also while it joins, moves or leaves."""
+        starting_ranks = self._coordinator.joining_workers | self._coordinator.moving_workers
+        for status in statuses:
+            if status.state == "lost" and status.rank in starting_ranks:
+                yield msgspec.structs.replace(status, state="starts")
+            elif status.state != "lost" or not self._run_state.leaving[status.rank]:
+                yield status
 
     def _handle_process_messages(self, process_key: ProcessKey) -> None:
         for message, descriptors in self._processes.read_messages(process_key):
@@ -296,6 +309,8 @@ class Launcher:
                 self._reporter.stage_idle = tuple(int(word[:3]) / 100 for word in text.split() if word.isdecimal())
             case messages.UserNotice(text=text, kind=messages.NOTE_ONCE):
                 self._reporter.show_once("note", text)
+            case messages.UserNotice(text=text, kind=messages.AWAITS_RESTART):
+                self._reporter.show_notice("detail" if rank in self._coordinator.moving_workers else "alarm", text)
             case messages.UserNotice(text=text, kind=kind):
                 self._awaits_first_step_check &= kind not in ("compared", "not_compared")
                 self._reporter.show_notice(kind, text)

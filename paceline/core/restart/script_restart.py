@@ -282,7 +282,7 @@ class ScriptRestart:
                 self._peer_variables.copy_finished_epoch(saved)
             text = f"worker {self._runtime.rank} skips the finished epochs {skipped.start + 1:,} to {skipped.stop:,}"
             limit = "; what they changed outside of the script's variables, such as torch.backends, is not restored"
-            self._runtime.show_notice(text + limit, "resume" if self._runtime.rank else "machine")
+            self._runtime.show_notice(text + limit, "skipped_epochs")
 
     @property
     def is_at_stepless_loop(self) -> bool:
@@ -497,7 +497,7 @@ class ScriptRestart:
         """Called once, when the script has caught up: the batch of its first real step is read, but not yet yielded."""
         if self.states.snapshot is SnapshotState.MISSING:
             if copied := self._peer_variables.copy_from_peer(loop.loader):
-                self._runtime.show_notice(f"note: worker {self._runtime.rank} is new, and has copied {copied}", "note")
+                self._runtime.show_notice(f"worker {self._runtime.rank} is new, and has copied {copied}", "detail")
         elif self._runtime.rank == 0 and self._reason == RESUMED:
             self._peer_variables.report_lost_accumulators(loop, self._runtime.job.workers)
         self.states.advance(RestartEvent.FIRST_REAL_BATCH_READ)

@@ -43,7 +43,7 @@ class MetricsMerger:
         step count at that point."""
         self._run_start_time_s = started_s
         self._is_synchronous = is_synchronous
-        self._uses_network = False
+        self._networked_workers = set[int]()  # those whose last step has sent bytes to other machines
         self._last_network_s = math.inf  # of the last synchronous step
         self._last_reporting_workers = set[int]()
         self._uncorrected_times_by_worker = defaultdict[int, TimeBreakdown](TimeBreakdown)
@@ -93,14 +93,14 @@ class MetricsMerger:
             self.first_step_start_s = min(start_s, self.first_step_start_s or start_s)
 
     def _add_worker_times(self, worker: int, row: StepMetricsRow) -> None:
-        self._uses_network |= row.bytes_sent > 0
-        if self._uses_network and not self._is_synchronous:
+        (self._networked_workers.add if row.bytes_sent else self._networked_workers.discard)(worker)
+        if self._networked_workers and not self._is_synchronous:
             uncorrected = self._uncorrected_times_by_worker
             uncorrected[worker].add(row)
             split_asynchronous_step(row, uncorrected[worker], uncorrected.values())
         if worker not in self.time_breakdown_by_worker:
             self.time_breakdown_by_worker[worker] = TimeBreakdown()
-        if self._uses_network and self._is_synchronous:
+        if self._networked_workers and self._is_synchronous:
             self._pending_steps[int(row.step)].unsplit_rows.append((worker, row))
         else:
             self.time_breakdown_by_worker[worker].add(row)
@@ -158,6 +158,7 @@ class MetricsMerger:
         """Expects no more metrics from this worker."""
         self._last_step_by_worker.pop(worker, None)
         self._uncorrected_times_by_worker.pop(worker, None)
+        self._networked_workers.discard(worker)
 
     def pop_ready_metrics(self, *, include_incomplete: bool = False) -> Iterator[Metric]:
         """Yields the records of complete steps in order; with ``include_incomplete``, also of incomplete steps."""

@@ -58,6 +58,7 @@ class GradientRoute:
         self.update_codec = make_update_codec(context.job)
         self.pusher.update_codec = self.update_codec
         self._sent_bytes = 0
+        self.peer_bytes = 0  # what the worker has sent to other machines' workers; not in ``sent_bytes``
         self.membership = GroupMembership(dist_optimizer.memory, context)
         self._slot_releaser = SlotReleaser(dist_optimizer.memory.worker_slots[context.rank], context.rank)
         self._has_checked_free_memory = False
@@ -133,7 +134,7 @@ class GradientRoute:
         sent_bytes = self._channel.call_worker(mirror_messages.SendAverage(self.index, step, weights)).value
         if not isinstance(sent_bytes, int | None):
             raise ConfigError(f"worker {self._channel.rank} reported {sent_bytes!r} sent bytes")
-        self._sent_bytes += sent_bytes or 0
+        self.peer_bytes += sent_bytes or 0
         return sent_bytes is not None
 
     def _fetch_local_gradient(self) -> None:

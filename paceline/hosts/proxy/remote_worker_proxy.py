@@ -193,7 +193,7 @@ def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: Pro
             elif is_restart and not has_notified and time.monotonic() > start_s + _LOST_NOTICE_DELAY_S:
                 until = time.strftime("%H:%M:%S", time.localtime(time.time() + timeout_s - _LOST_NOTICE_DELAY_S))
                 text = f"waiting for {name} to start again, until {until} (--reconnect-timeout {timeout_s:g})"
-                context.channel.send(messages.UserNotice(text))
+                context.channel.send(messages.UserNotice(text, messages.AWAITS_RESTART))
                 has_notified = True
             elif not is_restart and connect_timeout_s and time.monotonic() > start_s + connect_timeout_s:
                 raise (NotBack if is_added else HostError)(

@@ -173,7 +173,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self._runtime.components.script_counters.remote_scheduler_steps = counts
 
     def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
-        self._get_optimizer(dist_optimizer).route.add_sent_bytes(size_bytes)
+        self._get_optimizer(dist_optimizer).route.peer_bytes += size_bytes
 
     def pause_standby(self, dist_optimizer: int, is_paused: bool) -> None:
         if (standby := self._get_optimizer(dist_optimizer).sender.standby) is not None:
@@ -438,6 +438,15 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             time.sleep(_POLL_INTERVAL_S)
         return server_addresses
 
+    def _count_network_bytes(self) -> int:
+        """Returns the worker's traffic so far. Its link to this proxy counts only if it is on another machine."""
+        routes = [optimizer.route for optimizer in self._proxy_optimizer_by_index.values()]
+        peer_bytes = sum(route.peer_bytes for route in routes)
+        if self._context.run_state.is_on_this_host[self._context.rank]:
+            return peer_bytes
+        sent_bytes = sum(route.sent_bytes for route in routes) + sum(store.sent_bytes for store in self._stores)
+        return peer_bytes + sent_bytes + self._channel.inbox.received_bytes
+
     def _get_optimizer(self, index: int) -> ProxyOptimizer:
         if index not in self._proxy_optimizer_by_index:
             raise ConfigError(f"worker {self._context.rank} referred to optimizer {index}, which does not exist")
@@ -563,10 +572,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 updated[index] = dist_optimizer.sender.send_latest_parameters(call, has_just_joined=has_just_joined)
                 if has_just_joined:
                     dist_optimizer.sender.average_relay.on_parameters_current(dist_optimizer.dist_optimizer.step)
-        sent = sum(e.route.sent_bytes for e in self._proxy_optimizer_by_index.values()) + sum(
-            store.sent_bytes for store in self._stores
-        )
-        total = self._channel.inbox.received_bytes + sent
+        total = self._count_network_bytes()
         runtime.components.progress.step_metrics.bytes_sent += total - self._reported_traffic_bytes
         self._reported_traffic_bytes = total
         # Buffers are averaged once more at the end of training, although the epoch count does not change then.

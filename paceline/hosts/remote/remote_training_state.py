@@ -251,11 +251,9 @@ class RemoteTrainingState:
                 dist_optimizer.sender.enable_overlap(lambda: self._client.withholds_gradients)
             if self._client.rank == members[0] and not dist_optimizer.index:
                 how = (
-                    "all-reduce their gradients again"
-                    if dist_optimizer.sender.is_in_allreduce
-                    else _CANNOT_CONNECT_TEXT
+                    "now all-reduce their gradients" if dist_optimizer.sender.is_in_allreduce else _CANNOT_CONNECT_TEXT
                 )
-                self._client.notification_stub.show_notice(f"the machines of {len(members)} workers {how}", "note")
+                self._client.notification_stub.show_notice(f"the machines of {len(members)} workers {how}", "detail")
 
     def enable_overlap(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
         if self._client.is_multi_host and not self._is_late_joiner and self._client.job.pace.averages_gradients:

@@ -135,7 +135,7 @@ class ClusterMonitor:
             self._announced_standby = table.standby
             standby = table[table.standby]
             command = standby.machine.attach_command if standby.machine else ""
-            launcher.notify_user(describe_standby(table.leader.name, standby.name, command))
+            launcher.notify_user(describe_standby(table.leader.name, standby.name, command), "standby")
         if view.is_stop_requested and not previous.is_stop_requested:
             launcher.enqueue(messages.Interrupt(1))
         if view.is_shutting_down and not previous.is_shutting_down:
@@ -151,7 +151,9 @@ class ClusterMonitor:
         elif member.is_connected and before is not None and before.is_lost:
             launcher.notify_user(f"{member.name} has reconnected")
         elif member.is_connected and member.state is MemberState.JOINING and not (before and before.is_connected):
-            launcher.notify_user(f"{member.name} has connected, and starts the script while the others train")
+            # With fixed ranks, the others wait for a rank that moves there, which gets a line of its own.
+            outlook = "" if self.table.has_fixed_ranks else ", and starts the script while the others train"
+            launcher.notify_user(f"{member.name} has connected{outlook}")
         elif member.is_lost and not (before and before.is_lost):
             self.restart_failure_reason = "its machine does not answer"
 

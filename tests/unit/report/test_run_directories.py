@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from paceline.errors import UsageError
-from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary
-from paceline.report.run_directories import MAX_TAIL_BYTES, find_run, list_runs, read_last_notices, read_run_directory
+from paceline.events import Metric, Process, RunInfo, Summary
+from paceline.report.run_directories import MAX_TAIL_BYTES, find_run, list_runs, read_run_directory
 from paceline.run_lock import lock_run_directory
 
 INFO = RunInfo(run="a", status="running", argv=["paceline"], seed=0, pace="sync", workers=2, servers=0)
@@ -62,7 +62,6 @@ def test_damaged_files_give_unreadable_status(tmp_path: Path, damage: bytes) -> 
         (directory / name).write_bytes(damage)
     (run,) = list_runs(tmp_path)
     assert (run.status, run.num_steps, run.latest_loss) == ("unreadable", None, None)
-    assert read_last_notices(directory, 5) == []
 
 
 def test_list_runs_sorts_by_creation(tmp_path: Path) -> None:
@@ -108,14 +107,6 @@ def test_find_run_explains_missing_or_ambiguous_name(tmp_path: Path, query: str,
     with pytest.raises(UsageError) as raised:
         find_run(tmp_path, query)
     assert message in str(raised.value)
-
-
-def test_last_notices_skips_other_events(tmp_path: Path) -> None:
-    records = [Notice(1.0, "join", "a"), Epoch(1.5, 1, 10), Notice(2.0, "leave", "b"), Notice(3.0, "stop", "c")]
-    lines = b"".join(msgspec.json.encode(each) + b"\n" for each in records)
-    (tmp_path / "events.jsonl").write_bytes(lines + b'{"type": "notice", "ti')
-    assert [notice.text for notice in read_last_notices(tmp_path, 2)] == ["b", "c"]
-    assert [notice.text for notice in read_last_notices(tmp_path, 9)] == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ import ipaddress
 import itertools
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -17,8 +18,10 @@ from paceline.config import Job
 from paceline.core.patches import patch_list
 from paceline.errors import HostError, UsageError
 from paceline.network.advertised_address import detect_local_address
+from paceline.system.system_calls import memfd_create
 
 _CONNECT_TIMEOUT = timedelta(seconds=30)
+_HOSTNAME_WARNING = b"The hostname of the client socket cannot be retrieved"
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
 
@@ -61,6 +64,25 @@ def open_store(rank: int, address: str, broadcast: Callable[[bytes], bytes]) -> 
             why="torch's process groups connect all machines directly, on any port",
             fix="open the firewall between them, or name their network: --env GLOO_SOCKET_IFNAME=eth1",
         ) from error
+
+
+@contextmanager
+def divert_hostname_warning(log: Callable[[str], None]) -> Iterator[None]:
+    """Passes c10d's warning that an address has no name in the DNS to ``log``. Delays all else that goes to stderr.
+
+    torch 2.13 needs the name only for its messages. It warns at a process's first store, from C++."""
+    with open(os.dup(2), "wb") as stderr, open(memfd_create("stderr"), "rb") as captured:
+        os.dup2(captured.fileno(), 2)
+        try:
+            yield
+        finally:
+            os.dup2(stderr.fileno(), 2)
+            captured.seek(0)
+            for line in captured:
+                if _HOSTNAME_WARNING in line:
+                    log(line.decode(errors="replace").strip())
+                else:
+                    stderr.write(line)
 
 
 def redirect_rendezvous(store: TCPStore) -> None:

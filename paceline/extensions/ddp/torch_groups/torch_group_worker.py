@@ -23,7 +23,12 @@ from paceline.errors import ConfigError, WorkersLost, format_names, format_warni
 from paceline.extensions.ddp.ddp_worker import DdpWorker, WrapOptimizerFn
 from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
 from paceline.extensions.ddp.torch_groups.agreed_snapshots import AgreedSnapshotter
-from paceline.extensions.ddp.torch_groups.group_store import is_connection_error, open_store, redirect_rendezvous
+from paceline.extensions.ddp.torch_groups.group_store import (
+    divert_hostname_warning,
+    is_connection_error,
+    open_store,
+    redirect_rendezvous,
+)
 from paceline.extensions.ddp.torch_groups.local_shards import local_shard, read_shards, write_shards
 from paceline.extensions.ddp.torch_groups.store_barrier import StoreBarrier
 from paceline.protocol.messages import SHOW_ONCE
@@ -42,7 +47,8 @@ class TorchGroupWorker(DdpWorker):
         self, runtime: WorkerRuntime, files: ScriptFileTracker, wrap_optimizer: WrapOptimizerFn, address: str
     ) -> None:
         super().__init__(runtime, files, wrap_optimizer)
-        store = open_store(self.rank, address, partial(self._lockstep.share_secrets, 0))
+        with divert_hostname_warning(lambda text: runtime.show_notice(text, "detail")):
+            store = open_store(self.rank, address, partial(self._lockstep.share_secrets, 0))
         redirect_rendezvous(store)
         self._barrier = StoreBarrier(store, self.rank, self.job.workers, self.job.hang_timeout)
         max_bytes = self.job.save_variables << 20
