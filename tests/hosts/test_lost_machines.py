@@ -115,7 +115,7 @@ def test_failover_loses_no_step_after_worker_loss(three_hosts: Machines) -> None
     running = three_hosts.run()
     three_hosts.lose(2)
     running.wait_for_output("worker 2 on 10.77.0.3 is lost")
-    running.wait_for_output("all-reduce their gradients again")
+    three_hosts.wait(lambda: "now all-reduce their gradients" in three_hosts.events(0), "the new group")
     three_hosts.await_steps(0, 1)
     three_hosts.lose(0)
     three_hosts.await_coordinator(1)
@@ -127,7 +127,7 @@ def test_failover_loses_no_step_after_worker_loss(three_hosts: Machines) -> None
 @pytest.mark.parametrize("pace", ["sync", "bounded:4"])
 def test_coordinator_host_shutdown_triggers_failover(two_hosts: Machines, pace: str) -> None:
     running = two_hosts.run("--pace", pace, every="1h")
-    running.wait_for_output("10.77.0.2 continues the run")
+    two_hosts.wait(lambda: "10.77.0.2 continues the run" in two_hosts.events(0), "the standby")
     two_hosts.await_steps(0, 1, count=40)
     two_hosts.shut_down(0)
     assert "10.77.0.2 continues the run" in running.end().err
@@ -280,7 +280,8 @@ def test_run_without_checkpoint_restarts_from_scratch(two_hosts: Machines) -> No
         "train.py",
         f"at:{two_hosts.shared_directory}",
     )
-    two_hosts.paceline(0, "run", *words).wait_for_output("if 10.77.0.1 is lost, 10.77.0.2 continues the run")
+    two_hosts.paceline(0, "run", *words)
+    two_hosts.wait(lambda: "if 10.77.0.1 is lost, 10.77.0.2 continues the run" in two_hosts.events(0), "the standby")
     two_hosts.await_steps(0, 1)
     two_hosts.lose(0)
     two_hosts.await_coordinator(1)

@@ -197,8 +197,8 @@ def test_machine_is_added_after_failover_and_takes_over_in_turn(start: Start) ->
 def test_standby_is_machine_that_others_reach_behind_two_routers(start: Start) -> None:
     """The first machine's router forwards another port number, and the second's forwards none."""
     machines = start(3, nat={0: {40000: OPEN_PORT}, 1: {}})
-    running = run_on(machines, f"localhost,{SECOND},{THIRD}", *PORT, "--advertise", f"{FIRST}:40000")
-    running.wait_for_output(f"if {FIRST} is lost, {THIRD} continues the run")
+    run_on(machines, f"localhost,{SECOND},{THIRD}", *PORT, "--advertise", f"{FIRST}:40000")
+    machines.wait(lambda: f"if {FIRST} is lost, {THIRD} continues the run" in machines.events(0), "the standby")
     machines.await_steps(0, 1, 2)
     assert "ufw" not in machines.events(0)
     machines.lose(0)
@@ -249,7 +249,7 @@ def test_sleeping_machine_behind_nat_is_dropped_within_8_ticks_and_rejoins(start
 def test_machine_with_new_address_rejoins(start: Start, moved: int, options: tuple[str, ...]) -> None:
     machines = start(2)
     running = run_on(machines, f"localhost,{SECOND}", *options)
-    running.wait_for_output("continues the run")
+    machines.wait(lambda: "continues the run" in machines.events(0), "the standby")
     machines.await_steps(0, 1)
     machines.hosts[moved].change_address("10.77.0.77")
     machines.wait(lambda: machines.saved_table(1 - moved)[moved].address[0] == "10.77.0.77", "the new address")

@@ -73,8 +73,8 @@ def test_run_names_slow_link_and_other_cpu(start: Start) -> None:
     machines = start(3)
     running = machines.run("--standby", "none", ATEN_CPU_CAPABILITY="default")
     machines.hosts[2].slow("5mbit")
-    running.wait_for_output(f"the link of {THIRD} holds the run back")
-    assert "all gradients pass through the first machine" in running.out
+    running.wait_for_output("all gradients pass through the first machine")
+    machines.wait(lambda: f"the link of {THIRD} holds the run back" in machines.events(0), "the bottleneck")
     machines.paceline(0, "stop").end()
     running.end()
     shown = json.loads(machines.paceline(0, "runs", "show", "--json").end().out)["info"]

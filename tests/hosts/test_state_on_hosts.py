@@ -215,7 +215,7 @@ def test_returning_host_gets_weights_twice_and_optimizer_once(machines):
     start(machines, 10**4, "--pace", "overlap:4:1", "--codec", "int4", "--checkpoint-every", "100000")
     machines.await_steps(2)
     machines.lose(2)
-    machines.wait(lambda: "all-reduce their gradients again" in machines.events(0), "the new group")
+    machines.wait(lambda: "now all-reduce their gradients" in machines.events(0), "the new group")
     machines.hosts[2].slow("20mbit")
     before = machines.hosts[2].count_bytes()
     num_earlier = len(machines.steps(2))

@@ -152,7 +152,7 @@ def test_exact_scripts_get_no_warning(kind: str, runner: Runner) -> None:
 )
 def test_split_batches_are_compared_with_whole_batch(kind: str, message: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--split-batches", args=[kind])
-    assert message in ended.out + ended.err
+    assert any(message in event.get("text", "") for event in ended.events)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The copies that compare gradients change nothing outside of themselves, and a run says if it has not compared."""
+"""The copies that compare gradients change nothing outside of themselves, and a run logs if it has not compared."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ EQUAL = "first step as in one process"
 
 def verdict(ended: CommandResult) -> str:
     (text,) = [event["text"] for event in ended.events if event.get("kind") == "compared"]
-    assert text in ended.out + ended.err
+    assert text not in ended.out + ended.err
     return str(text)
 
 

@@ -143,5 +143,5 @@ def test_evaluation_within_the_epoch_of_a_join_reads_each_sample_once(runner: Ru
 def test_worker_that_cannot_get_a_share_says_when_it_trains(runner: Runner) -> None:
     """Meanwhile, the others' evaluations leave no shard to it. Afterwards its scheduler is at their step."""
     ended = start_and_add_worker(runner, args=("list", "evaluate", "schedule")).end()
-    assert "worker 2 gets no batches before epoch 2, since the loader is no plain DataLoader" in ended.err
+    assert "worker 2 gets no batches before epoch 2, since the loader is no plain DataLoader" in str(ended.events)
     assert_each_sample_counted_once(ended)

@@ -140,7 +140,7 @@ def test_new_worker_copies_counters_but_not_epoch_sums(runner: Runner) -> None:
     ended = resume_run(runner, run_until_stopped(runner, 16, "--workers", "1"), "--workers", "2", "--steps", "99")
     assert ended.code == 0, ended.err
     assert [ended.log(rank).splitlines()[-1] for rank in (0, 1)] == [f"counted 32 {2.0**-32} [24, 24, 24, 24] 0.5"] * 2
-    assert "worker 1 is new, and has copied" in ended.err
+    assert "worker 1 is new, and has copied" in str(ended.events)
 
 
 @pytest.mark.long

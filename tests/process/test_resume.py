@@ -424,7 +424,7 @@ def test_replayed_epochs_print_and_save_nothing(runner: Runner) -> None:
     assert ended.code == 0, ended.err
     lines = [line for line in ended.out.splitlines() if not line.startswith("{")]
     assert lines == ["begins", "built", "epoch 2 has 16", "epoch 3 has 16"]
-    assert "the script repeats finished epochs; what it prints there is left out" in ended.err
+    assert "the script repeats finished epochs; what it prints there is left out" in str(ended.events)
     saved = [torch.load(ended.cwd / f"{epoch}.pt") for epoch in range(4)]  # noqa: TID251  # the script's own files
     assert saved == [16] * 4
 

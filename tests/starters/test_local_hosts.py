@@ -28,6 +28,16 @@ def test_local_host_trains_without_ssh(runner: Runner) -> None:
     assert (ended.summary["status"], ended.summary["workers"], ended.summary["bytes_sent"]) == ("done", 2, 0)
 
 
+@pytest.mark.slow
+def test_open_run_on_one_machine_has_no_network_time(runner: Runner) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    ended = runner.paceline("run", "--open", "--auto", "--interface", "lo", "--port", port, "train.py", "one.json")
+    assert ended.code == 0, ended.err
+    assert (ended.summary["bytes_sent"], ended.summary["network"]) == (0, 0)
+
+
 @pytest.mark.long
 def test_hosts_that_are_one_machine_share_port_in_consecutive_runs(runner: Runner) -> None:
     runner.write("train.py", TRAIN_SCRIPT)

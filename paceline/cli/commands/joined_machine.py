@@ -137,9 +137,13 @@ class JoinedMachine:
 
     def _log_share(self) -> None:
         with suppress(FileNotFoundError, msgspec.DecodeError):
-            totals = msgspec.json.decode((self._directory / "run.json").read_bytes(), type=RunInfo).worker_times
-            if own := sum(each.samples for each in totals if each.host == self._agent.config.member.name):
-                share = format_percent(own / sum(each.samples for each in totals))
+            info = msgspec.json.decode((self._directory / "run.json").read_bytes(), type=RunInfo)
+            name = self._agent.config.member.name
+            if self._agent.config.table.has_fixed_ranks:  # a rank's totals include those on its former machines
+                if fraction := sum(each.share for each in info.machine_statuses if each.name == name):
+                    self._console.log(f"this machine has trained on {format_percent(fraction)} of the samples")
+            elif own := sum(each.samples for each in info.worker_times if each.host == name):
+                share = format_percent(own / sum(each.samples for each in info.worker_times))
                 self._console.log(f"this machine has trained on {own:,} samples, {share} of all")
 
 

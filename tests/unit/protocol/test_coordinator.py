@@ -546,6 +546,32 @@ def test_moved_rank_may_fail_once_before_it_trains() -> None:
     assert single_abort(effects(coordinator, added(1), *failed(1))).failure == SCRIPT_FAILURE
 
 
+PLANNED_MOVE = messages.HostStatusChanged(1, "laptop", is_reconnected=False, reason="worker 1 starts again on desk")
+
+
+@pytest.mark.parametrize("restarts", [0, 3])
+@pytest.mark.parametrize("has_link_ended", [False, True])
+def test_planned_move_is_no_death(restarts: int, has_link_ended: bool) -> None:
+    coordinator = Coordinator(2, 0, restarts=restarts, has_fixed_ranks=True)
+    if has_link_ended:
+        coordinator.handle(MessageReceived("worker", 1, messages.ProcessFailed("WorkersLost", "its link has ended")))
+    assert effects(coordinator, PLANNED_MOVE, died(1, -9), added(1)) == [
+        KillWorker(1),
+        ShowMessage("move", PLANNED_MOVE.reason, "worker", 1),
+        ReplaceProcess(1),
+    ]
+    assert coordinator.moving_workers == {1}
+    assert [each.kind for each in effects(coordinator, steps(1), steps(1))] == ["back_after_move"]
+    assert not coordinator.moving_workers
+
+
+def test_death_during_planned_move_is_reported() -> None:
+    coordinator = Coordinator(2, 0, restarts=3, has_fixed_ranks=True)
+    effects(coordinator, PLANNED_MOVE, died(1, -9), added(1))
+    assert coordinator.handle(died(1, -9))[0].kind == "died"
+    assert not coordinator.moving_workers
+
+
 def test_added_worker_start_failure_does_not_end_run() -> None:
     coordinator = Coordinator(1, 0, restarts=3)
     effects(coordinator, wrap(0), messages.ScaleRequest(2), MessageReceived("worker", 1, SCRIPT_FAILURE))

@@ -41,6 +41,18 @@ def test_one_warning_names_all_machines_and_is_not_repeated(comparison: InputCom
     assert report(comparison, 2, "late", OTHER).startswith("warning: on late, ")
 
 
+@pytest.mark.parametrize(
+    ("version", "is_patch"),
+    [("2.4.1", True), ("2.4", True), ("2.4.6.post1", True), ("2.5.6", False), ("2.40.6", False), ("3.4.6", False)],
+)
+def test_other_patch_version_is_only_logged(version: str, is_patch: bool) -> None:
+    comparison = InputComparison("laptop", 1, can_forward=True)
+    found, expected = (InputFingerprints({}, {}, {"numpy": each}) for each in (version, "2.4.6"))
+    comparison.add_report(0, "a", InputsRead("a", "a", "python", b"", found), expected, 0.0)
+    assert len(comparison.pop_warnings(0.0)) == (not is_patch)
+    assert comparison.pop_details() == [f"a has the package numpy ({version}, not 2.4.6)"] * is_patch
+
+
 @pytest.mark.parametrize("now_s", [MAX_DELAY_S, math.inf])
 def test_warning_needs_no_first_step(comparison: InputComparison, now_s: float) -> None:
     assert not report(comparison, 1, "b", OTHER, is_complete=False)

@@ -124,6 +124,13 @@ def test_worker_is_down_from_death_until_it_trains_again(tmp_path: Path) -> None
     assert lane(data, 2) == [("training", 7, 9)]
 
 
+def test_moved_worker_starts_and_is_never_down(tmp_path: Path) -> None:
+    events = [Epoch(2.0, 1, 9, workers=2), Notice(4.0, "move", "", "worker", 1)]
+    events += [Notice(6.0, "back", "", "worker", 1, subkind="back_after_move"), Notice(9.0, "stop", "")]
+    data = read_events(tmp_path, events, workers=2)
+    assert lane(data, 1) == [("starting", 0, 2), ("training", 2, 4), ("starting", 4, 6), ("training", 6, 9)]
+
+
 def test_takeover_ends_lanes_of_lost_machine_at_checkpoint(tmp_path: Path) -> None:
     events = [Epoch(2.0, 1, 9, workers=2), Notice(6.0, "note", "after the checkpoint")]
     events += [Notice(5.0, "resume", "continues from the checkpoint of step 4")]

@@ -77,6 +77,6 @@ def test_loss_plot_handles_dollar_signs_and_worker_deaths(tmp_path: Path) -> Non
     run = tmp_path / r"costs $\frac$"
     run.mkdir()
     write_metrics(run, [3.0, 2.0, 1.0])
-    notices = [Notice(1.5, "died", "worker 1 was killed"), Notice(2.5, "resume", "continues")]
+    notices = [Notice(1.5, "died", "worker 1 was killed"), Notice(2.5, "resume", "continues", subkind="restart")]
     (run / "events.jsonl").write_bytes(b"\n".join(map(msgspec.json.encode, notices)))
     assert plot_loss(run) is not None

@@ -216,11 +216,23 @@ def test_quiet_reports_incorrect_training_on_stderr(capsys: pytest.CaptureFixtur
 def test_quiet_hides_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
     console, stream = plain_console(quiet=True)
     console(Notice(1.0, "alarm", "warning: a sum"))
-    console(Notice(1.0, "compared", "first step as in one process"))
-    console(Notice(1.0, "compared", "first step not compared: a GPU"))
     console.log("continues after step 3", "warning: damaged")
     assert stream.getvalue() == ""
-    assert capsys.readouterr().err == "warning: a sum\nfirst step not compared: a GPU\nwarning: damaged\n"
+    assert capsys.readouterr().err == "warning: a sum\nwarning: damaged\n"
+
+
+@pytest.mark.parametrize("quiet", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "subkind"),
+    [("compared", ""), ("compared", None), ("compared", "not_compared"), ("unchecked", ""), ("machine", "standby")],
+)
+def test_detail_is_not_printed_unless_it_is_warning(
+    kind: str, subkind: str | None, quiet: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    console, stream = plain_console(quiet=quiet)
+    console(Notice(1.0, kind, "a detail", subkind=subkind))
+    console(Notice(1.0, kind, "warning: a sum", subkind=subkind))
+    assert stream.getvalue() + capsys.readouterr().err == "warning: a sum\n"
 
 
 def test_script_and_status_output_can_use_different_streams() -> None:

@@ -39,6 +39,14 @@ def test_network_time_is_zero_on_one_machine() -> None:
     assert report_step(MetricsMerger(0.0), 1, (1, 7, 1), (3, 1, 5), bytes_sent=0) == [4, 0]
 
 
+@pytest.mark.parametrize("is_synchronous", [True, False])
+def test_network_time_ends_when_other_machine_has_left(is_synchronous: bool) -> None:
+    merger = MetricsMerger(0.0, is_synchronous=is_synchronous)
+    assert report_step(merger, 1, *[(1, 0, 2)] * 2) == [0, 2]
+    merger.stop_waiting_for_worker(1)
+    assert report_step(merger, 2, (1, 0, 2), bytes_sent=0) == [0, 0]
+
+
 def test_wait_for_lost_worker_is_not_network_time() -> None:
     merger = MetricsMerger(0.0)
     assert report_step(merger, 1, *[(1, 0, 2)] * 3) == [0, 2]
