@@ -128,14 +128,13 @@ def test_sparse_exchange_sends_rows_and_matches_single_process(
     assert all(own == many[0] for own in many)  # to the bit, on all hosts
     summary = ended[-1].summary
     assert (summary["status"], summary["workers"], summary["steps"]) == ("done", len(places), STEPS)
-    # Only the coordinator is sent the parameters and optimizer state: all hosts start with equal ones. Then what each
+    # No parameters and optimizer state cross the network, since all hosts start with equal ones. Only what each
     # host's samples look up to the others, a number of 4 bytes and a row each; and the dense gradient, padded to 1 KiB,
     # in parts and as averages, as a ring would send it. All else is far less than a table.
     table, others = 8 * ROWS * WIDTH, max(places)
-    copies = 2 if kind == "Adagrad" else 1
     steps = STEPS * others * (12 * WORDS * (4 + 8 * WIDTH) + 2 * 1024)
     assert steps < table / 2
-    assert copies * table < summary["bytes_sent"] < (copies + 1 / 8) * table + steps
+    assert 0 < summary["bytes_sent"] < table / 8 + steps
 
 
 @pytest.mark.long

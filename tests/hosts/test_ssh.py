@@ -93,6 +93,7 @@ def test_single_command_trains_on_two_hosts(runner: Runner, hosts: tuple[Host, H
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
     assert (ended.summary["status"], ended.summary["workers"], ended.summary["steps"]) == ("done", 2, 24)
     assert ended.summary["bytes_sent"] > 0
+    assert [word for word in ("warning:", "compared", "is lost", "holds the run") if word in ended.out] == []
 
 
 def test_host_with_different_user_needs_only_python(

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from paceline.cli.commands.run import run_script
@@ -10,6 +11,7 @@ from paceline.cli.commands.runs import show_run, show_run_list
 from paceline.config import Job, config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ScriptError, UsageError
+from paceline.events import Notice
 from tests.support.fake_engine import FakeEngine
 
 
@@ -62,6 +64,17 @@ def test_runs_show_matches_run_files(runs: Path, capsys: pytest.CaptureFixture[s
     assert shown["processes"] == "2 workers, pace sync, engine local"
     assert shown["time"] == "computing 80 %, exchanging 5 %, waiting 15 %"
     assert shown["plot"] == "runs/20260131-0901-train-sync/plots/loss.png"
+
+
+@pytest.mark.slow
+def test_runs_show_has_first_step_and_no_details_among_events(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    notices = [Notice(1.0, "compared", "first step not compared: a GPU"), Notice(2.0, "machine", "b has left the run")]
+    notices += [Notice(3.0, "leave", f"worker {rank} has finished") for rank in range(8)]
+    (runs / "20260131-0901-train-sync" / "events.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(notices))
+    show_run(["train"], {})
+    lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert "first step not compared: a GPU" in lines
+    assert [line.partition(": ")[2] for line in lines if line.startswith("event ")] == ["b has left the run"]
 
 
 @pytest.mark.slow
