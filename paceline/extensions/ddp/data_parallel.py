@@ -7,6 +7,7 @@ The class itself is patched, since libraries recognize it with ``isinstance``. B
 from __future__ import annotations
 
 import itertools
+import zlib
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Protocol
@@ -18,7 +19,7 @@ from torch.distributed.utils import _to_kwargs
 
 from paceline.core.data.sample_count import iter_leaves
 from paceline.core.patches import patch_list
-from paceline.core.variables.checksums import sampled_checksum
+from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.extensions.ddp.refusals import require_torch_groups, requiring_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
@@ -81,9 +82,16 @@ class BufferBroadcaster:
             return bytes(len(set(checksums)) > 1 for checksums in zip(*map(msgspec.msgpack.decode, parts), strict=True))
 
         pairs = list(zip(self._slots, self.state.differs, strict=True))
-        checksums = [0 if differs else sampled_checksum(buffers.get(name)) for (buffers, name), differs in pairs]
+        checksums = [0 if differs else _checksum_buffer(buffers.get(name)) for (buffers, name), differs in pairs]
         found = log.collective(COMPARISON_CALL, msgspec.msgpack.encode(checksums), find_differences)
         self.state.differs = [differs or bool(is_new) for (_, differs), is_new in zip(pairs, found, strict=True)]
+
+
+def _checksum_buffer(buffer: Tensor | None) -> int:
+    """Depends on each value and its position: ranks may differ in one row of a memory bank, or in where they count."""
+    if buffer is None or not is_plain_dense(buffer) or not buffer.numel():
+        return 0
+    return zlib.crc32(as_byte_array(buffer).data)
 
 
 class _NoOpReducer:

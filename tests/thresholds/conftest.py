@@ -1,0 +1,1 @@
+from tests.support.ddp.commands import oracle as oracle
