@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections import Counter
 from collections.abc import Callable, Iterator, Set
 from contextlib import suppress
 from functools import partial
@@ -19,6 +20,7 @@ from paceline.core.restart.created_directories import is_cache_path
 from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.restart.write_protection import CLOCK_SLACK_S
+from paceline.core.steps.call_site import script_call_site
 
 _MAX_REPEATED_BYTES = 1 << 20
 _MAX_PATHS = 5000
@@ -59,6 +61,7 @@ class NewFileHider:
         self._start_s = start_s
         self._is_active = True
         self._created_paths = set[str]()  # paths that this process has created
+        self._num_paths_by_call_site = Counter[tuple[int, str]]()
         patch_list.HIDDEN_FILES.wrap("stat", partial(self._hide_from_script, self._hiding_stat))
         patch_list.HIDDEN_FILES.wrap("listdir", partial(self._hide_from_script, self._hiding_listdir))
         patch_list.HIDDEN_FILES.wrap("scandir", partial(self._hide_from_script, self._hiding_scandir))
@@ -116,6 +119,14 @@ class NewFileHider:
     def _count_lookup(self, lookup: str) -> None:
         self.lookups.count_by_path[lookup] = self.lookups.count_by_path.get(lookup, 0) + 1
 
+    def _reserve_paths(self, count: int) -> bool:
+        """True if the script's current line may record so many more paths. Each line has its own limit, so that a scan
+        of a data set leaves room for the search for a checkpoint."""
+        call_site = script_call_site()
+        has_room = self._num_paths_by_call_site[call_site] + count <= _MAX_PATHS
+        self._num_paths_by_call_site[call_site] += count * has_room
+        return has_room
+
     def _stat_and_record(self, path: Any, **options: Any) -> os.stat_result:
         absolute = os.path.abspath(os.fsdecode(path))
         try:
@@ -123,7 +134,7 @@ class NewFileHider:
                 raise _hidden_file_error(path)
             return os.stat(path, **options)
         except FileNotFoundError:
-            if _is_recorded(absolute) and len(self.lookups.missing_paths) < _MAX_PATHS:
+            if _is_recorded(absolute) and (absolute in self.lookups.missing_paths or self._reserve_paths(1)):
                 self.lookups.missing_paths.add(absolute)
                 self._count_lookup(absolute)
             raise
@@ -134,8 +145,8 @@ class NewFileHider:
         names = [n for n in names if not (self._is_new(prefix + n) or self._is_hidden_directory(prefix + n, prefix))]
         listings = self.lookups.names_by_directory
         printable = set(filter(str.isprintable, names))
-        if _is_recorded(directory) and len(names) + sum(map(len, listings.values())) < _MAX_PATHS:
-            listings.setdefault(directory, printable)
+        if _is_recorded(directory) and directory not in listings and self._reserve_paths(len(names)):
+            listings[directory] = printable
         if self._first_lookups is not None or listings.get(directory) == printable:
             self._count_lookup(prefix)
         return names
