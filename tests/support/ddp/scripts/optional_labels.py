@@ -30,6 +30,6 @@ for epoch in range(first_epoch, 5):
         num_steps += 1
         faults.point("after_step", num_steps)
     if dist.get_rank() == 0:
-        torch.save({"model": model.state_dict(), "epoch": epoch}, "last.pt")
+        torch.save({"model": model.state_dict(), "epoch": epoch}, "last.pt")  # noqa: TID251
 results.write(model.module, counters={"labels": num_labels, "first_epoch": first_epoch, "steps": num_steps})
 dist.destroy_process_group()

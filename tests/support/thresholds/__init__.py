@@ -1,0 +1,1 @@
+"""The scripts, runs and oracles of tests/thresholds."""
