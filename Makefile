@@ -46,7 +46,7 @@ export PIP_ROOT_USER_ACTION := ignore
 # Images of containers forbid Python to keep what it has compiled. Here every process of a run would compile all of paceline.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test ci hosts long trackers newest versions release check lint types format simulate groups defaults \
+.PHONY: help setup demo test ci hosts acceptance long trackers newest versions release check lint types format simulate groups defaults \
   programs combinations elsewhere gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
@@ -72,14 +72,18 @@ ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other l
 hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, Ray, Kubernetes, and a rotating part of long
 	@$(PYTEST) --numprocesses $(CORES) -m ci $(HOST_TESTS) $(ARGS)
 
+# Four at a time on any machine, since their steps mostly wait. The longest are collected first.
+acceptance: $(LIBRARIES) ## the real commands with default options, on one to five virtual machines: ten minutes (root, sshd, nft)
+	@$(PYTEST) --numprocesses 4 --no-fork-server -m "" tests/acceptance $(ARGS)
+
 programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
 	@$(PYTEST) --numprocesses $(CORES) -m "" tests/process/ddp/test_programs.py $(ARGS)
 
 combinations: $(READY) ## every pair of a kind of script, a pace, hosts, a loop and a fault; several hosts need root
 	@$(PYTEST) --numprocesses $(CORES) -m "" tests/combinations $(ARGS)
 
-long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere, trackers and newest: some hours
-	@$(if $(ARGS),,$(PYTEST) -m "long and not trackers" $(HOST_TESTS:%=--ignore %))
+long: $(LIBRARIES) ## all tests that test and acceptance leave out, then groups, defaults, elsewhere, trackers and newest: some hours
+	@$(if $(ARGS),,$(PYTEST) -m "long and not trackers" $(HOST_TESTS:%=--ignore %) --ignore tests/acceptance)
 	@$(PYTEST) --numprocesses $(CORES) -m "long and not trackers" $(or $(ARGS),$(HOST_TESTS))
 	@$(if $(ARGS),,$(MAKE) --no-print-directory groups defaults elsewhere trackers newest)
 

@@ -49,6 +49,8 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 if backend := os.environ.pop("TEST_GROUPS", ""):
     os.environ["PACELINE_GROUPS"] = backend
 
+pytest.register_assert_rewrite("tests.acceptance.oracle", "tests.acceptance.user")
+
 # No deadline: how long an example takes says nothing here. The examples are the same every time.
 settings.register_profile("paceline", max_examples=30, deadline=None, print_blob=True, derandomize=True)
 settings.load_profile("paceline")

@@ -52,6 +52,7 @@ def make_cases(test: str, count: int, *markers: str) -> dict[str, set[str]]:
         ("process", "long sampled", {Tier.LONG: 16}),
         ("starters", "long", {Tier.LONG_HOSTS: 16}),
         ("process", "long downloads", {Tier.DOWNLOADS: 16}),
+        ("acceptance", "", {Tier.ACCEPTANCE: 16}),
     ],
 )
 def test_tiers_follow_markers(directory: str, markers: str, expected: dict[Tier, int]) -> None:
@@ -91,11 +92,12 @@ def test_ci_reaches_every_case_and_always_runs_documented_tests(tmp_path: Path) 
     cases = json.loads((tmp_path / "cases.json").read_text())
     tiers = assign_tiers({case: set(markers) for case, markers in cases.items()})
 
-    for heading, allowed in (("What `make test` proves", {Tier.TEST}), ("What CI adds", {Tier.TEST, Tier.CI})):
+    in_ci = {Tier.TEST, Tier.CI, Tier.ACCEPTANCE}
+    for heading, allowed in (("What `make test` proves", {Tier.TEST}), ("What CI adds", in_ci)):
         always = {name for case in tiers if tiers[case] in allowed for name in (case, case.partition("[")[0])}
         assert list_documented_tests(heading) - always == set()
 
-    unreached = {case for case in tiers if tiers[case] not in (Tier.TEST, Tier.CI)}
+    unreached = {case for case in tiers if tiers[case] not in in_ci}
     for tier, num_groups in NUM_GROUPS.items():
         own = {case: tier for case in tiers if tiers[case] == tier}
         max_cases = MAX_CASES.get(tier, len(own))

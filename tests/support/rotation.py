@@ -29,6 +29,7 @@ class Tier(StrEnum):
     LONG_HOSTS = auto()  # in rotation: a long case for several machines
     TRACKERS = auto()  # in rotation, by `make trackers`
     DOWNLOADS = auto()  # never in CI
+    ACCEPTANCE = auto()  # in every run of CI, and only by `make acceptance`
 
 
 VARIABLE = "TEST_ROTATION"
@@ -105,6 +106,8 @@ def select_group(cases: Iterable[str], num_groups: int, turn: int) -> list[str]:
 
 
 def _tier_from_markers(case: str, markers: set[str]) -> Tier:
+    if case.startswith("tests/acceptance/"):
+        return Tier.ACCEPTANCE
     if "downloads" in markers:
         return Tier.DOWNLOADS
     if "trackers" in markers:
