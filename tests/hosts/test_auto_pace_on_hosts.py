@@ -73,14 +73,9 @@ def assert_trained_with_choice(ended: CommandResult, first: CommandResult | None
     assert config["pace"].startswith(pace)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(SERVER is None, reason="sshd is not installed (openssh-server)")
-@pytest.mark.parametrize(
-    "script",
-    [
-        pytest.param(WRAP_SCRIPT, marks=pytest.mark.slow, id="wrap"),
-        pytest.param(DDP_SCRIPT, marks=pytest.mark.long, id="ddp"),
-    ],
-)
+@pytest.mark.parametrize("script", [WRAP_SCRIPT, DDP_SCRIPT], ids=["wrap", "ddp"])
 def test_ssh_run_overlaps(
     script: str, runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -57,7 +57,7 @@ def test_codec_compresses_traffic_and_training_converges(pace: str, runner: Runn
     assert "does not compress" not in ended.out + ended.err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_codec_warns_once_of_bfloat16_model(runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("train.py", TRAIN.replace("torch.manual_seed(0)", "torch.set_default_dtype(torch.bfloat16)"))
     first, second = start(runner, hosts, "train.py", PACELINE_CODEC="int4", PACELINE_STEPS="2")

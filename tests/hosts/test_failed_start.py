@@ -76,7 +76,7 @@ def assert_failed_once(*commands: CommandResult) -> None:
     assert (commands[0].code, output.count("Traceback"), "not measured" in output) == (1, 1, False), output
 
 
-@pytest.mark.parametrize("kind", [pytest.param("wrap", marks=pytest.mark.slow), "ddp"])
+@pytest.mark.parametrize("kind", ["wrap", "ddp"])
 def test_failed_trial_shows_output_machine_and_fix(machines: Machines, kind: str) -> None:
     ended = run(machines, SCRIPTS[kind].replace("# START", READS_VARIABLE), "--auto")
     assert_failed_once(ended)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -25,19 +24,13 @@ from tests.support.processes.generated_scripts import (
 from tests.support.processes.loop_scripts import LOOP_FROM_RUN_STEP, LOOPS, RESULT, SETUP
 from tests.support.processes.runner import CommandResult, Runner
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 SEEDS = range(int(os.environ.get("HABIT_SCRIPTS", 2)))
 # Pace -> what a habit may depend on, and still have one right result after a resume.
 PACES = {"sync": WEIGHTS, "local:2": WEIGHTS, "async": DATA}
 # Large enough that gradients are sent during backward.
 _WIDE = "nn.Sequential(nn.Linear(4, 192), nn.Tanh(), nn.Linear(192, 192), nn.Softmax(1), nn.Linear(192, 1))"
-
-
-def cases(slow: str = "") -> Iterator[Any]:
-    for index, pace in enumerate(PACES):
-        for seed in SEEDS:
-            is_slow = (pace, seed) == (slow, 0)
-            yield pytest.param(pace, 100 * index + seed, marks=pytest.mark.slow if is_slow else pytest.mark.long)
+CASES = [(pace, 100 * index + seed) for index, pace in enumerate(PACES) for seed in SEEDS]
 
 
 def make_script(case: Case) -> str:
@@ -83,7 +76,7 @@ def run_with_and_without_fault(
     return results[1], results[0], names_in_warnings(warnings)
 
 
-@pytest.mark.parametrize(("pace", "seed"), list(cases(slow="sync")))
+@pytest.mark.parametrize(("pace", "seed"), CASES)
 def test_resumed_script_matches_uninterrupted_run(
     pace: str, seed: int, hosts: tuple[Host, Host], tmp_path: Path
 ) -> None:
@@ -94,7 +87,7 @@ def test_resumed_script_matches_uninterrupted_run(
     assert not [name for name in case.differing(result, oracle, DATA) if not PATTERNS[name].names & named], case
 
 
-@pytest.mark.parametrize(("pace", "seed"), list(cases()))
+@pytest.mark.parametrize(("pace", "seed"), CASES)
 def test_differences_after_kill_are_reported(pace: str, seed: int, hosts: tuple[Host, Host], tmp_path: Path) -> None:
     case = Case.from_seed(seed + 50, 2)
     result, oracle, named = run_with_and_without_fault(tmp_path, hosts, case, pace, "kill")

@@ -119,7 +119,6 @@ def starts(machines: Machines) -> str:
     return "".join(sorted((machines.shared_directory / "starts").read_text()))
 
 
-@pytest.mark.slow
 def test_machines_join_through_two_nats_and_leave_while_first_trains(start: Start) -> None:
     machines = start(3, [1, 2], nat={0: {40000: OPEN_PORT}})
     running = run_open(machines, "--advertise", f"{FIRST}:40000", "--env", "TOKEN", TOKEN="1")

@@ -10,8 +10,7 @@ from tests.support.processes import edited_rates
 from tests.support.processes.runner import CommandResult, Runner
 
 
-@pytest.mark.slow
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("pace", ["sync", "async", "local:3"])
 def test_edited_lr_applies_on_all_hosts(pace: str, runner: Runner, hosts: tuple[Host, Host]) -> None:
     def train(**variables: str) -> CommandResult:

@@ -189,7 +189,7 @@ def test_read_files_travel_and_no_others(start: Start, kind: str) -> None:
         assert output.count(f"copying to other machines: {name}\n") == 1, output
 
 
-@pytest.mark.parametrize("kind", [pytest.param("wrap", marks=pytest.mark.slow), "ddp"])
+@pytest.mark.parametrize("kind", ["wrap", "ddp"])
 def test_files_that_ranks_unpack_write_and_delete_are_current(start: Start, kind: str) -> None:
     machines = start(3)
     machines.write("train.py", START_BY_KIND[kind] + PREPARES_FILES + STEP)

@@ -81,7 +81,6 @@ def test_late_agent_of_stopped_run_frees_port(
         assert ended.code == 0, ended.err
 
 
-@pytest.mark.slow
 def test_single_command_trains_on_two_hosts(runner: Runner, hosts: tuple[Host, Host], ssh_path: str) -> None:
     runner.write("train.py", TRAIN_SCRIPT)
     ended = start(runner, hosts, ssh_path, "train.py", "two.json").end()

@@ -40,9 +40,8 @@ def train(runner, hosts, **variables):
     return first.out.partition("result ")[2].split()[0]
 
 
-@pytest.mark.parametrize(
-    "keeps_disk", [pytest.param(True, marks=pytest.mark.slow), pytest.param(False, marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("keeps_disk", [True, False])
 def test_stop_gathers_state_and_resume_sends_it_only_if_node_has_lost_it(runner, hosts, keeps_disk):
     runner.write("train.py", SCRIPT)
     options = {"PACELINE_PACE": "overlap:4:1", "PACELINE_CHECKPOINT_EVERY": "4"}

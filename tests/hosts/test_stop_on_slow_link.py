@@ -29,7 +29,7 @@ for step in range(10**9):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_stop_waits_for_remote_computing_and_transfer(runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("train.py", TRAIN.format(pause="while not os.path.exists('computed'): pass"))
     first, second = start(runner, hosts, "train.py")

@@ -140,6 +140,7 @@ print("ended at", kept.steps, kept.epochs)
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_resumed", [False, True])
 @pytest.mark.parametrize("pace", ["sync", "local:2", "async", "sync --save-variables 0"])
 def test_kept_counters_are_exact_if_worker_dies_before_first_batch(runner: Runner, pace: str, is_resumed: bool) -> None:

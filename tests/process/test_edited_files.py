@@ -31,6 +31,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("where", [("--workers", "2"), ("--hosts", "localhost:2")])
 def test_replacement_runs_original_script(runner: Runner, where: tuple[str, str]) -> None:
     write_project(runner)

@@ -41,6 +41,7 @@ DDP = "torch.distributed.init_process_group('gloo')\nmodel = torch.nn.parallel.D
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("distribute", "options"),
     [(DDP, ()), (WRAP, ()), (WRAP, ("--layout", "pipeline:2"))],

@@ -61,6 +61,7 @@ def options(wrap: str) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("wrap", [WRAP, ""], ids=["wrap", "plain"])
 def test_best_weights_survive_resume(wrap: str, runner: Runner) -> None:
     assert runner.run(SCRIPT.format(wrap=wrap, setup=DEFINE_STOP, after_step=STOP), *options(wrap)).code == 130
@@ -70,6 +71,7 @@ def test_best_weights_survive_resume(wrap: str, runner: Runner) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("wrap", [WRAP, ""], ids=["wrap", "plain"])
 def test_best_weights_survive_kill_after_time_budget_is_spent(wrap: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT.format(wrap=wrap, setup=SPENT_BUDGET, after_step=KILL), *options(wrap))
@@ -78,6 +80,7 @@ def test_best_weights_survive_kill_after_time_budget_is_spent(wrap: str, runner:
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("wrap", [WRAP, ""], ids=["wrap", "plain"])
 def test_undisturbed_run_names_what_snapshots_leave_out(wrap: str, runner: Runner) -> None:
     setup = "memory, pending = torch.zeros(20 << 20), queue.Queue()"

@@ -76,6 +76,7 @@ def stop_and_resume(directory: Path, *, accumulation: int, length: int, fast: in
     return [json.loads((directory / f"result-{rank}.json").read_text()) for rank in range(2)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("accumulation", "length"), [(1, 10), (2, 16)], ids=["spare_batches", "no_spare_batch"])
 def test_run_resumes_after_only_one_worker_has_left_the_epoch_by_break(
     tmp_path: Path, accumulation: int, length: int

@@ -163,6 +163,7 @@ def test_unchanged_study_resumes_silently_with_other_workers(runner: Runner) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", ["--workers 1", "--pace local:2"])
 def test_differing_trials_of_replaced_worker_are_reported(options: str, runner: Runner) -> None:
     ended = runner.start_run(STUDY, *options.split(), KILLED="0").end()

@@ -34,6 +34,7 @@ SCHEDULE_PLANS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", SCHEDULE_PLANS)
 def test_schedule_survives_two_faults(name: str, tmp_path: Path) -> None:
     plan = SCHEDULE_PLANS[name]
@@ -47,6 +48,7 @@ SHORT_SHARD_FAULTS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", SHORT_SHARD_FAULTS)
 def test_first_shard_without_step_counts_as_training(name: str, tmp_path: Path) -> None:
     """After the run's first step, three workers share six batches."""
@@ -62,6 +64,7 @@ LEFTOVER_PLAN = JobPlan(steps=7, accumulated=3, remainder="step_after_loop", sha
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("evaluates", [False, True])
 @pytest.mark.parametrize("pace", ["sync", "local:2", "async"])
 def test_stop_in_step_after_loop_keeps_schedules(pace: str, evaluates: bool, tmp_path: Path) -> None:
@@ -71,6 +74,7 @@ def test_stop_in_step_after_loop_keeps_schedules(pace: str, evaluates: bool, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("schedule", ["epoch", "both"])
 def test_joiner_without_batch_stops_with_others_after_loop(schedule: str, tmp_path: Path) -> None:
     """Its dummy batch leads the new worker to the step that the others have just taken."""

@@ -76,7 +76,7 @@ def assert_each_sample_counted_once(runner: Runner) -> None:
     assert json.loads((runner.cwd / "result.json").read_text()) == [[EPOCHS] * SAMPLES, [SAMPLES] * EPOCHS]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_ctrl_c_and_resume_from_store_is_bit_exact(runner: Runner) -> None:
     address = f"file://{runner.cwd}/store"
     pause_points.prepare(runner, [])

@@ -14,7 +14,7 @@ from tests.support.processes.runner import Runner
 pytestmark = pytest.mark.timeout(300)  # four processes import torch, one after the other
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_local_host_trains_without_ssh(runner: Runner) -> None:
     runner.write("train.py", TRAIN_SCRIPT)
     ended = runner.start(

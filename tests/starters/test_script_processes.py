@@ -17,8 +17,8 @@ HEAD_CPUS = 2
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "1")
 STARTERS = [
     "run",
-    *(pytest.param(name, marks=pytest.mark.slow) for name in ("hosts", "torchrun")),
-    *(pytest.param(name, marks=pytest.mark.long) for name in ("plain", "exported", "ray")),
+    pytest.param("hosts", marks=pytest.mark.slow),
+    *(pytest.param(name, marks=pytest.mark.long) for name in ("torchrun", "plain", "exported", "ray")),
 ]
 
 SETUP = """

@@ -61,7 +61,7 @@ def start_manually(runner: Runner, script: str, *arguments: str, **variables: st
     return [runner.start(script, *arguments, RANK=str(rank), **variables) for rank in range(2)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.no_fork_server
 def test_two_workers_match_single_process_on_whole_batch(runner: Runner) -> None:
     runner.write("train.py", TRAIN_SCRIPT)

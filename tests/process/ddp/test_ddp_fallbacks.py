@@ -187,6 +187,7 @@ optimizer = Descent(module.parameters(), {"lr": 1.0, "count": 0})
 SUBCLASS = "optimizer = type('Descent', (torch.optim.SGD,), {})(module.parameters(), lr=1.0)\n"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("optimizer", "num_workers"), [("", 1), (SUBCLASS, 2), (OWN_OPTIMIZER, 2)], ids=["SGD", "subclass", "own"]
 )
@@ -257,6 +258,7 @@ finish(seen, int(os.environ["COUNT"]))
     return script, str(package.parent)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("loop", LOOPS_WITH_WRAPPER)
 def test_resume_skips_steps_within_generator_of_library(loop: str, runner: Runner) -> None:
     script, path = install_loader_wrappers(runner, loop)
@@ -282,6 +284,7 @@ LOOPS_WITH_ISLICE = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("loop", LOOPS_WITH_ISLICE)
 def test_resume_at_first_batch_of_shortened_epoch_loses_no_batch(loop: str, runner: Runner) -> None:
     script = f"""{SETUP}

@@ -74,6 +74,7 @@ def test_kill_after_deletion_of_exchanged_files_restarts_all_ranks(runner: Runne
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("script", LIBRARY_SCRIPTS)
 def test_library_script_with_kill_matches_torchrun(script: str, runner: Runner, oracle: Oracle) -> None:
     faults = "0:backward:29"

@@ -22,6 +22,7 @@ LONG_CASES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "num_ranks"),
     [

@@ -95,6 +95,7 @@ def test_stop_and_resume_matches_python(script: str, number: int, runner: Runner
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("script", NUM_RANKS)
 def test_run_of_version_0_4_resumes_and_matches_python(
     script: str, release: Release, runner: Runner, python: Python
