@@ -102,11 +102,15 @@ def decode_records(data: bytes) -> list[HistoryRecord]:
 
 
 def compact(
-    records: Sequence[HistoryRecord], num_counted_steps: int, *, max_optional_bytes: float = math.inf
+    records: Sequence[HistoryRecord],
+    num_counted_steps: int,
+    *,
+    max_optional_bytes: float = math.inf,
+    max_value_bytes: float = MAX_EARLIER_VALUES_BYTES,
 ) -> list[HistoryRecord]:
     """Shortens a history using its latest snapshot within the first ``num_counted_steps`` steps. Drops the steps that a
-    replay can skip, the snapshots of earlier steps, and their values beyond a size limit. ``max_optional_bytes``: the
-    limit for their optional results."""
+    replay can skip, the snapshots of earlier steps, and their values beyond ``max_value_bytes``.
+    ``max_optional_bytes``: the limit for their optional results."""
     snapshots = {
         record.number: record.snapshot
         for record in records
@@ -137,9 +141,9 @@ def compact(
             elif 1 < step.number < latest:
                 tensor_bytes += sum(map(len, step.tensors))
                 output_bytes += sum(map(len, step.evaluation_outputs or ()))
-                if step.tensors and tensor_bytes > MAX_EARLIER_VALUES_BYTES:
+                if step.tensors and tensor_bytes > max_value_bytes:
                     step = replace(step, tensors=[])
-                if step.evaluation_outputs and output_bytes > MAX_EARLIER_VALUES_BYTES:
+                if step.evaluation_outputs and output_bytes > max_value_bytes:
                     step = replace(step, evaluation_outputs=None)
                 if step.snapshot is not None:
                     step = replace(step, snapshot=replace(step.snapshot, state=b"", gradients=b""))

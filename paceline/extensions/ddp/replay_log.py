@@ -130,11 +130,16 @@ class ReplayLog:
         self._compact(self.num_steps)
         self.save_all()
 
-    def _compact(self, num_counted_steps: int, max_optional_bytes: float = math.inf) -> None:
+    def _compact(
+        self, num_counted_steps: int, max_optional_bytes: float = math.inf, max_value_bytes: float = math.inf
+    ) -> None:
+        """Only a snapshot sets limits, since it can warn of what they drop. A replay uses all that was stored."""
         if self.replays_all_steps:
             self._archive.chunks = None
         self._archive.add(self._records, num_counted_steps)
-        self._records = history.compact(self._records, num_counted_steps, max_optional_bytes=max_optional_bytes)
+        self._records = history.compact(
+            self._records, num_counted_steps, max_optional_bytes=max_optional_bytes, max_value_bytes=max_value_bytes
+        )
 
     @property
     def can_replay_all_steps(self) -> bool:
@@ -312,7 +317,7 @@ class ReplayLog:
             replace(r, snapshot=snapshot) if isinstance(r, StepRecord) and r.number == self.num_steps else r
             for r in self._records
         ]
-        self._compact(num_counted_steps, self._max_optional_bytes)
+        self._compact(num_counted_steps, self._max_optional_bytes, history.MAX_EARLIER_VALUES_BYTES)
         return history.find_repeated_steps(self._records, num_counted_steps)
 
     def find_dropped_call(self, steps: Sequence[StepRecord]) -> CallRecord | None:

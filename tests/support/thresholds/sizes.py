@@ -11,6 +11,7 @@ from paceline.hosts.allreduce.gradient_buckets import MIN_OVERLAP_BYTES
 from paceline.hosts.allreduce.reducers import MAX_ALL_GATHER_BYTES
 from tests.support.thresholds.task import MAX_SAMPLES
 
+FACTORS = {"below": 0.9, "above": 1.1}
 SIZES = {
     "29KB": 0.9 * MAX_ALL_GATHER_BYTES,
     "118KB": 0.9 * MIN_OVERLAP_BYTES,
