@@ -40,7 +40,7 @@ for fold in range(4):
 with open("/proc/self/maps") as maps, open(f"offloaded-{{run.rank}}.json", "w") as file:
     json.dump("{FILE_PREFIX}" in maps.read(), file)
 train(*folds[0])
-save_file({{str(fold): each[0][0].detach().clone() for fold, each in enumerate(folds)}}, f"result-{{run.rank}}.safetensors")
+save_file({{str(n): each[0][0].detach().clone() for n, each in enumerate(folds)}}, f"result-{{run.rank}}.safetensors")
 """
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 from pathlib import Path
 
 import pytest
 
+from paceline.starters.copies.store_commits import BLOCK_BYTES
 from tests.support.thresholds.runs import TIMEOUT_S, Case, prepare_training
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S)]
@@ -65,6 +67,18 @@ def test_own_sampler_draws_each_sample_equally_often_after_kill_and_resume(draws
     with prepare_training(Case(1, "29KB", draws=draws, **FAULTS), tmp_path) as training:
         training.run()
         training.resume()
+        training.check()
+
+
+@pytest.mark.parametrize("size", ["4MB", "18MB"])
+def test_resume_from_store_matches_one_process(size: str, tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    with prepare_training(Case(1, size, optimizer="adam", stop_epoch=5), tmp_path) as training:
+        training.run("--copy-to", store.as_uri())
+        has_full_block = any(path.stat().st_size >= BLOCK_BYTES for path in store.rglob("*"))
+        assert has_full_block == (size == "18MB")
+        shutil.rmtree(tmp_path / "work/runs")
+        assert "continues after step 14" in training.resume(store.as_uri()).out
         training.check()
 
 

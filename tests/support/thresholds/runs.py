@@ -18,7 +18,7 @@ import torch
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
-from tests.support.processes.runner import Runner, RunningCommand
+from tests.support.processes.runner import CommandResult, Runner, RunningCommand
 from tests.support.thresholds import oracles, task
 from tests.support.thresholds.sizes import find_width
 from tests.support.timeouts import scaled_timeout
@@ -127,14 +127,15 @@ class Training:
     def checkpoints(self) -> list[Path]:
         return [*self._project.glob("runs/*/checkpoints/step-*")]
 
-    def start(self) -> RunningCommand:
+    def start(self, *more_options: str) -> RunningCommand:
         options = ["--hosts", format_hosts(self.machines)] if self.machines else ["--workers", "2"]
         options += ["--pace", f"local:{self.case.local_steps}"] if self.case.local_steps else []
-        return self._paceline("run", *options, "train.py", f"at:{self.shared}", *self.case.script_arguments)
+        script = "train.py", f"at:{self.shared}", *self.case.script_arguments
+        return self._paceline("run", *options, *more_options, *script)
 
-    def run(self) -> None:
+    def run(self, *options: str) -> None:
         """Trains until the script ends, or until the case's Ctrl-C."""
-        running = self.start()
+        running = self.start(*options)
         if self.case.stop_epoch:
             self.wait(running, (self.shared / "paused").exists)
             running.signal(signal.SIGINT)
@@ -142,13 +143,14 @@ class Training:
             (self.shared / "released").touch()
         self.end(running, 130 if self.case.stop_epoch else 0)
 
-    def resume(self) -> None:
-        self.end(self._paceline("resume"), 0)
+    def resume(self, *words: str) -> CommandResult:
+        return self.end(self._paceline("resume", *words), 0)
 
-    def end(self, running: RunningCommand, code: int) -> None:
+    def end(self, running: RunningCommand, code: int) -> CommandResult:
         ended = running.end()
         print(ended.out, ended.err)  # pytest shows this if a later check fails
         assert ended.code == code
+        return ended
 
     def wait(self, running: RunningCommand, condition: Callable[[], bool]) -> None:
         start_s = time.monotonic()
