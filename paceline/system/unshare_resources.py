@@ -7,13 +7,14 @@ and contents. No resource is exempt for its owner or purpose, so code that is un
 from __future__ import annotations
 
 import ctypes
+import gc
 import mmap
 import os
 import re
 import socket
 import stat
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from paceline.system.segment import MAP_FIXED, MAP_NORESERVE
@@ -32,6 +33,19 @@ _SHARED_MAPPING_PATTERN = re.compile(
 )
 
 
+@contextmanager
+def _garbage_collection_paused() -> Iterator[None]:
+    """A finalizer could close a descriptor that is being replaced, or write to one that is still shared."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@_garbage_collection_paused()
 def unshare_resources(kept_fds: Collection[int]) -> None:
     """Leaves ``kept_fds`` as the only inherited ways out of this process, which must have one thread. Raises
     OSError."""
@@ -99,6 +113,7 @@ def _map_private(start: int, size_bytes: int, file: int, offset: int) -> None:
         raise errno_error()
 
 
+@_garbage_collection_paused()
 def reopen_files_privately(kept_fds: Collection[int]) -> None:
     """Opens each open file again at the same position, so that reads and writes do not reach the parent process.
     Raises OSError.

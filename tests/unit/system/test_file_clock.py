@@ -5,7 +5,7 @@ import time
 from paceline.system.file_clock import read_file_clock_ns
 
 
-def test_file_clock_lies_between_earlier_and_later_files(tmp_path, monkeypatch):
+def test_file_clock_separates_earlier_and_later_files(tmp_path, monkeypatch):
     monkeypatch.setattr(time, "time_ns", lambda: 0)
     for number in range(50):
         earlier, later = tmp_path / f"earlier{number}", tmp_path / f"later{number}"

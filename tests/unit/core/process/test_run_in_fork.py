@@ -1,5 +1,6 @@
 """A forked copy of the worker cannot write to anything that the worker shares, and reports why it has no result."""
 
+import gc
 import math
 import mmap
 import os
@@ -38,7 +39,7 @@ EVERY_CHECK_FORK = pytest.mark.parametrize("call", [call_in_script_copy, call_in
 
 
 @EVERY_CHECK_FORK
-def test_fork_reads_shared_memory_and_keeps_its_writes(call) -> None:
+def test_fork_reads_shared_memory_and_writes_privately(call) -> None:
     """The segments have one name and no open descriptor, like those of a run."""
     memories = [memoryview(mmap.mmap(-1, 8))]
     for size_bytes in (8, 8, 3 * segment.HUGE_PAGE_BYTES, 3 * segment.HUGE_PAGE_BYTES):
@@ -90,3 +91,26 @@ def test_fork_cannot_write_to_inherited_descriptors(call) -> None:
         assert call(write_to_all) == b"tried"
         assert not wait_readable([far.fileno(), reader, event], 0.0)
         assert os.pread(memory_fd, 8, 0) == bytes(8)
+
+
+def test_fork_is_isolated_before_finalizers_run() -> None:
+    class Garbage:
+        def __del__(self) -> None:
+            os.write(writer, b"finalized")
+
+    with forked_script_copy() as copy:
+        if not copy.pid:
+            try:
+                reader, writer = os.pipe()
+                gc.enable()
+                gc.collect(0)
+                garbage = Garbage()
+                garbage.cycle = garbage
+                del garbage
+                gc.set_threshold(gc.get_count()[0] + 50)
+                unshare_resources.unshare_resources(kept_fds=[copy.pipe_fd, reader])
+                gc.collect(0)
+                os.write(copy.pipe_fd, b"read: " + os.read(reader, 9))
+            finally:
+                os._exit(0)
+        assert copy.wait_for_result(deadline_s=math.inf) == b"read: "
