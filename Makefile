@@ -63,7 +63,7 @@ test: $(READY) ## run the tests
 	@echo "starting $(CORES) processes, which import PyTorch and all tests: the first results come within a minute"
 	@$(PYTEST) --numprocesses $(CORES) $(ARGS)
 
-HOST_TESTS := tests/hosts tests/starters tests/combinations
+HOST_TESTS := tests/hosts tests/starters tests/combinations tests/thresholds
 
 ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other libraries, and a rotating part of long
 	@$(PYTEST) -m ci $(HOST_TESTS:%=--ignore %) $(ARGS)
