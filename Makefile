@@ -73,7 +73,7 @@ hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, 
 	@$(PYTEST) --numprocesses $(CORES) -m ci $(HOST_TESTS) $(ARGS)
 
 # Four at a time on any machine, since their steps mostly wait. The longest are collected first.
-acceptance: $(LIBRARIES) ## the real commands with default options, on one to five virtual machines: ten minutes (root, sshd, nft)
+acceptance: $(LIBRARIES) ## the real commands with default options, on one to five virtual machines (root, sshd, nft)
 	@$(PYTEST) --numprocesses 4 --no-fork-server -m "" tests/acceptance $(ARGS)
 
 programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
