@@ -163,7 +163,8 @@ class DistOptimizer(DistOptimizerBase):
                 if deaths[context.rank]:
                     self.synchronizer.register_as_replacement(deaths[context.rank])
         self.replica.after_pull = lambda: self.period.after_pull()  # a proxy replaces its period
-        self.period.num_doublings = context.run_state.pace_doublings
+        if self.step_synchronizer is not None:  # the launcher's latest request applies only from the next period on
+            self.period.num_doublings = self.step_synchronizer.latest_period_doublings()
         is_one_host = not self._should_use_shared_views and context.gradient_pusher_class is None
         self.load_broadcaster = LoadedStateBroadcaster(
             self, sends_with_gradient=is_one_host and pace.averages_gradients and not self.replica.has_shared_views

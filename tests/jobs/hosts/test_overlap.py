@@ -160,6 +160,21 @@ def test_doubled_periods_follow_formula(places, steps, seen):
     assert (seen.alone, seen.left) == (0, 0)
 
 
+def test_doubling_requested_before_wrap_applies_from_second_period():
+    def body(run):
+        local_runtime(run).context.run_state.pace_doublings = 1
+        model, optimizer = wrap(run, make_model())
+        history = []
+        for step in range(12):
+            take_step(model, optimizer, run.rank, step)
+            history.append(flat(model))
+        return torch.stack(history)
+
+    histories = run_on(PLACEMENTS["one-host"], body, pace="overlap:4:1")
+    expected = formula(parse_pace("overlap:4:1"), 3, 12, strides=(1, 2))
+    torch.testing.assert_close(torch.stack(histories), expected, rtol=0, atol=1e-11)
+
+
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
