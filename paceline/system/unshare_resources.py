@@ -84,14 +84,14 @@ def _unshare_mappings() -> None:
             with suppress(OSError):  # ``ulimit -d`` counts private mappings
                 _map_private(start, size_bytes, file, offset)
             os.close(file)
-        elif size_bytes <= remaining_bytes and _is_used_memory(path, flags=mapping[6].split()):
+        elif size_bytes <= remaining_bytes and _is_safe_to_copy(path, flags=mapping[6].split()):
             remaining_bytes -= size_bytes
             content = ctypes.string_at(start, size_bytes)
             _map_private(start, size_bytes, -1, 0)
             ctypes.memmove(start, content, size_bytes)
 
 
-def _is_used_memory(path: str, flags: Collection[str]) -> bool:
+def _is_safe_to_copy(path: str, flags: Collection[str]) -> bool:
     """False for a device, and for the unused address space of ``segment.map_huge_page_aligned``, which is marked "no
     reserve". Reading that would allocate memory."""
     if path.startswith("/dev/zero"):

@@ -36,8 +36,8 @@ def reject_invitation_as_argument(word: str) -> None:
     if contains_invitation(word):
         raise UsageError(
             "an invitation must not be on the command line",
-            why="other users of this machine and your shell's history would see it",
-            fix="paceline join   (then paste it)",
+            why="other users of this machine and your shell's history would see it; the command asks you to paste it",
+            fix="paceline join",
         )
 
 

@@ -44,7 +44,7 @@ def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
     optimizer_class = type(optimizer)
     if optimizer_class in _FAMILY_BY_CLASS:
         return _FAMILY_BY_CLASS[optimizer_class]
-    if _has_unlisted_torch_base(optimizer_class) or not any(map(optimizers.has_lr, optimizer.param_groups)):
+    if _derives_from_other_torch_optimizer(optimizer_class) or not any(map(optimizers.has_lr, optimizer.param_groups)):
         return OptimizerFamily.OTHER
     try:
         with step_collectives.refuse_in_trial(optimizer_class.__name__), torch.compiler.set_stance("force_eager"):
@@ -54,7 +54,7 @@ def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
         return next(inherited, OptimizerFamily.OTHER)
 
 
-def _has_unlisted_torch_base(optimizer_class: type) -> bool:
+def _derives_from_other_torch_optimizer(optimizer_class: type) -> bool:
     """RMSprop and Adagrad, for example, lose 2 to 4 points with the factor in ``benchmarks.final_model``."""
     torch_bases = {base for base in optimizer_class.__mro__ if base.__module__.startswith("torch.optim.")}
     return not torch_bases <= {optim.Optimizer, *_FAMILY_BY_CLASS}

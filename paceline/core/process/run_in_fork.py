@@ -185,7 +185,7 @@ def forked_script_copy() -> Iterator[ScriptFork]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def fork_script_copy_again() -> tuple[int, int]:
+def fork_from_script_copy() -> tuple[int, int]:
     """Forks the child of ``forked_script_copy``. Returns the PID, or 0 in the new process, and this process's end of a
     pipe between them. Every such fork starts reading its files at the same positions."""
     assert is_script_copy()

@@ -31,7 +31,7 @@ from paceline.core.process.run_in_fork import (
     CRASH_REASON,
     ScriptFork,
     exit_fork_with_reason,
-    fork_script_copy_again,
+    fork_from_script_copy,
     forked_script_copy,
 )
 from paceline.core.steps.worker_progress import WorkerProgress
@@ -538,7 +538,7 @@ def _sketch_gradients_in_fork(
     """Forks a copy of this process in which the script continues with ``selection`` of its batch. Returns the gradients
     that the copy has computed, or None if it took no optimizer step. Raises _ResumeScriptInFork in the copy.
     """
-    pid, pipe = fork_script_copy_again()
+    pid, pipe = fork_from_script_copy()
     if not pid:
         raise _ResumeScriptInFork(selection, freeze_batch_norm, pipe, second_step)
     with open(pipe, "rb") as reader:
