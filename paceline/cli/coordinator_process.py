@@ -74,6 +74,10 @@ _HASH_SEED_NOTE = (
     "note: under torchrun, the order of a Python set of strings differs between processes. If the script numbers "
     "labels or words in the order of a set, sort the set, or start with: PYTHONHASHSEED=0 torchrun"
 )
+_KV_CACHE_NOTE = (
+    "note: the script names past_key_values, so its attention layers keep their cache and stay in the worker. If it "
+    "does not read the cache of a training batch, start with: PACELINE_KV_CACHE=off torchrun"
+)
 _CONNECT_TIMEOUT_S = 45.0  # time limit for all workers to connect; a worker stops trying after 30 s
 _TRIAL_CONNECT_TIMEOUT_S = 180.0  # the processes of a trial first repeat the script up to ``paceline.init``
 
@@ -105,6 +109,9 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         if resume is not None:
             job = build_job_from_options(config, checkpoint_run_directory(resume) / "config.toml")
             check_ddp_script_unchanged(job, find_run(job.run_dir, str(checkpoint_run_directory(resume))))
+        if _may_read_kv_cache(job, script):
+            job = replace(job, kv_cache="on")
+            print(_KV_CACHE_NOTE, file=sys.stderr)
         interface = detect_local_address(job.interface) if job.interface is not None else None
         host = config.listen_address if interface is None else interface.address
         if resume is None and (auto := _resolve_settings(config).auto):
@@ -178,6 +185,12 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
     return train_and_report(
         job, script, resolve_output_flags({}, os.environ), with_store_copy(engine), before_training=before_training
     )
+
+
+def _may_read_kv_cache(job: Job, script: Script) -> bool:
+    """Decides by the script's text, since the ranks cannot start again once the script turns out to need the cache."""
+    is_undecided = job.stages > 1 and job.kv_cache is None
+    return is_undecided and script.path.is_file() and b"past_key_values" in script.path.read_bytes()
 
 
 def _announce_endpoints(

@@ -8,6 +8,7 @@ import io
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from importlib import import_module
 from multiprocessing import spawn
 from multiprocessing.reduction import ForkingPickler
@@ -83,7 +84,7 @@ def launch(
         show(record)
 
     try:
-        return launch_locally(job, pickle_function(fn, tuple(args)), watch=on_record, argv=sys.argv)
+        return _launch_with_cache_if_needed(job, pickle_function(fn, tuple(args)), on_record)
     except ScriptError as error:
         if error.traceback:
             error.add_note(f"in the worker:\n{error.traceback}")
@@ -93,6 +94,18 @@ def launch(
             plot_loss(Path(directory))
             if job.watch_gradients:
                 plot_gradient_norms(Path(directory))
+
+
+def _launch_with_cache_if_needed(job: Job, function: LaunchedFunction, watch: Callable[[Record], None]) -> Summary:
+    try:
+        return launch_locally(job, function, watch=watch, argv=sys.argv)
+    except ConfigError as error:
+        if job.kv_cache is not None or "kv_cache" not in error.required_options:
+            raise
+        sys.stderr.write(
+            f'note: {error.what}\nnote: {function.name} starts again; to start it only once, pass kv_cache="on"\n'
+        )
+    return launch_locally(replace(job, kv_cache="on"), function, watch=watch, argv=sys.argv)
 
 
 def pickle_function(fn: Callable[..., Any], args: tuple[Any, ...]) -> LaunchedFunction:

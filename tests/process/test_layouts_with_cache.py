@@ -26,18 +26,30 @@ for text in loader:
         output.loss.backward()
         optimizer.step()
         losses.append(output.loss.item())
-        if sys.argv[1] == "carry":
+        if sys.argv[1] == "carry" or (sys.argv[1] == "carry_late" and len(losses) > 2):
             past = output.past_key_values
             for layer in past.layers:
                 layer.keys, layer.values = layer.keys.detach(), layer.values.detach()
 print("losses", json.dumps(losses))
 """
+LAUNCHER = """
+import runpy
+import paceline
 
 
-def train(runner, *command):
+def train(rank):
+    runpy.run_path("train.py")
+
+
+if __name__ == "__main__":
+    paceline.launch(train, workers=1, layout="pipeline:2")
+"""
+
+
+def train(runner, *command, **variables):
     pytest.importorskip("transformers")
     runner.write("train.py", SCRIPT)
-    ended = runner.start(*command).end()
+    ended = runner.start(*command, **variables).end()
     assert ended.code == 0, ended.out + ended.err
     (losses,) = (json.loads(line[7:]) for line in ended.out.splitlines() if line.startswith("losses "))
     return losses, ended.out + ended.err
@@ -48,6 +60,31 @@ def test_cache_read_after_step_gives_losses_of_plain_python(runner, place):
     expected, _ = train(runner, "train.py", "carry")
     losses, output = train(runner, "-m", "paceline", "run", place, "--layout=pipeline:2", "train.py", "carry")
     assert losses == pytest.approx(expected, abs=1e-4)
+    assert "add --kv-cache on" in output
+
+
+def test_cache_read_after_step_works_under_torchrun(runner):
+    expected, _ = train(runner, "train.py", "carry")
+    torchrun = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
+    losses, output = train(runner, *torchrun, "train.py", "carry", PACELINE_LAYOUT="pipeline:2")
+    assert losses == pytest.approx(expected, abs=1e-4)
+    assert "PACELINE_KV_CACHE=off" in output
+
+
+def test_cache_read_after_step_works_in_launched_function(runner):
+    expected, _ = train(runner, "train.py", "carry")
+    runner.write("main.py", LAUNCHER)
+    losses, output = train(runner, "main.py", "carry")
+    assert losses == pytest.approx(expected, abs=1e-4)
+    assert 'pass kv_cache="on"' in output
+
+
+def test_cache_first_read_after_resume_gives_losses_of_plain_python(runner):
+    expected, _ = train(runner, "train.py", "carry_late")
+    options = "--workers=1", "--layout=pipeline:2", "--checkpoint-every=2", "--steps=2"
+    train(runner, "-m", "paceline", "run", *options, "train.py", "carry_late")
+    losses, output = train(runner, "-m", "paceline", "resume", "--steps=4")
+    assert losses[-2:] == pytest.approx(expected[-2:], abs=1e-4)
     assert "add --kv-cache on" in output
 
 

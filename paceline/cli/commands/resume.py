@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.cli.commands.auto_pace import keep_choosing
+from paceline.cli.commands.corrected_options import run_with_corrected_options
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.remote_runs import fetch_results, hosts_to_ask, print_to_stderr
 from paceline.cli.commands.run import (
@@ -20,6 +21,7 @@ from paceline.cli.commands.run import (
     torchrun_command,
     train_and_report,
     train_via_ray_or_ssh,
+    with_restart_request,
     with_store_copy,
 )
 from paceline.cli.commands.runs import run_name_for_command_line
@@ -67,6 +69,10 @@ RESUME_LAST = "last"
 
 def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary] = launch_locally) -> int:
     """Runs ``paceline resume``. ``engine`` is the function that trains; it is called with ``resume=checkpoint``."""
+    return run_with_corrected_options(lambda corrected: _resume(arguments, corrected, engine), flags)
+
+
+def _resume(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary]) -> int:
     show = resolve_output_flags(flags, os.environ)
     directory = runs_root_directory(flags)
     if arguments and is_address(arguments[0]):
@@ -128,15 +134,19 @@ def train_from_checkpoint(
     *,
     is_done: bool = False,
 ) -> int:
-    """Continues a run, and returns the exit code. ``is_done``: the run had already finished."""
+    """Continues a run, and returns the exit code. ``is_done``: the run had already finished. Raises
+    RestartRequestError."""
     require_store_driver(job.copy_to)
     with suppress(UsageError):
         if isinstance(hosts := read_run_directory(checkpoint.path.parent.parent).read_setting("hosts"), str):
             fetch_parts_for_resume(checkpoint, job, hosts, print_to_stderr)
     before_training = partial(announce_resume, checkpoint, take_file_snapshot(program), done=job if is_done else None)
+    correctable = {"kv_cache"} if job.kv_cache is None else set()  # the checkpoint has fixed the other options
     if job.engine != "local":
-        return train_via_ray_or_ssh(job, program, show, checkpoint, before_training=before_training)
-    engine = with_store_copy(partial(engine, resume=checkpoint))
+        return train_via_ray_or_ssh(
+            job, program, show, checkpoint, before_training=before_training, correctable=correctable
+        )
+    engine = with_restart_request(with_store_copy(partial(engine, resume=checkpoint)), correctable)
     return train_and_report(job, program, show, engine, before_training=before_training)
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
+from itertools import filterfalse
 from typing import Any, SupportsIndex, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -52,10 +53,12 @@ def call_without_default_cache(
         return call()
     defer_cache = partial(_defer_cache, [module.config for module in caching], _read_random_states())
     with _override_use_cache([module.config for module in caching], False), ExitStack() as hooks:
-        for module in caching:
+        for module in filterfalse(_returns_no_cache, caching):
             hooks.enter_context(module.register_forward_hook(defer_cache, with_kwargs=True))
+            hooks.enter_context(_convert_to_tuple_after_hooks(module))
         output = call()
-    defer_cache(model, args, kwargs, output)  # the pipeline rebuilds the output, without the hook's cache
+    if not _returns_no_cache(model):
+        defer_cache(model, args, kwargs, output)  # the pipeline rebuilds the output, without the hook's cache
     return output
 
 
@@ -66,7 +69,8 @@ def is_call_with_cache(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
 def cache_needed_error() -> ConfigError:
     return ConfigError(
         "the script uses the model's key-value cache, which --layout has turned off",
-        why="layers that fill a cache cannot run in other processes; --kv-cache on keeps them in the worker",
+        why="layers that fill a cache cannot run in other processes; --kv-cache on (PACELINE_KV_CACHE=on) keeps them "
+        "in the worker",
         required_options={"kv_cache": "on"},
     )
 
@@ -92,6 +96,32 @@ def _override_use_cache(configs: Sequence[Any], value: bool) -> Iterator[None]:
         for config in configs:
             stack.callback(setattr, config, "use_cache", config.use_cache)
             config.use_cache = value
+        yield
+
+
+def _returns_no_cache(model: nn.Module) -> bool:
+    """True for an encoder such as BERT, and with gradient checkpointing, whatever ``use_cache`` says in the config."""
+    if any(each.training and vars(each).get("gradient_checkpointing") for each in model.modules()):
+        return True
+    flags = [vars(each)[name] for each in model.modules() for name in ("is_causal", "is_decoder") if name in vars(each)]
+    return bool(flags) and not any(flags)
+
+
+@contextmanager
+def _convert_to_tuple_after_hooks(module: nn.Module) -> Iterator[None]:
+    """Lets earlier forward hooks see the named output of a call with ``return_dict=False``. A tuple would have no place
+    for the cache, since it leaves out the fields that are None."""
+    wants_tuple = False
+
+    def request_names(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        nonlocal wants_tuple
+        wants_tuple = kwargs.get("return_dict", getattr(module.config, "return_dict", True)) is False
+        return args, (kwargs | {"return_dict": True}) if wants_tuple else kwargs
+
+    def convert(_: nn.Module, args: Any, output: Any) -> Any:
+        return output.to_tuple() if wants_tuple and hasattr(output, "to_tuple") else output
+
+    with module.register_forward_pre_hook(request_names, with_kwargs=True), module.register_forward_hook(convert):
         yield
 
 
@@ -174,6 +204,9 @@ class _DeferredCache:
 
     def __len__(self) -> int:
         return len(self.fill())
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.fill()[index]
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.fill())

@@ -147,10 +147,10 @@ class PipelinedModel:
     ) -> Any:
         pipelined_call = partial(self._call_pipelined, model, args, kwargs, original_call)
         if model.training and torch.is_grad_enabled():
-            return self._apply_cache_option(model, args, kwargs, pipelined_call)
+            return self._call_without_cache_unless_kept(model, args, kwargs, pipelined_call)
         return pipelined_call() if self._is_eval_pipelined else original_call()
 
-    def _apply_cache_option(
+    def _call_without_cache_unless_kept(
         self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], call: Callable[[], Any]
     ) -> Any:
         return call() if self.keeps_cache else call_without_default_cache(model, args, kwargs, call)

@@ -67,7 +67,7 @@ class RemotePipelinedModel(PipelinedModel):
         self._is_call_with_cache = attention_cache.is_call_with_cache(args, kwargs)
         try:
             pipelined_call = partial(self._call_pipelined, model, args, kwargs, original_call)
-            return self._apply_cache_option(model, args, kwargs, pipelined_call)
+            return self._call_without_cache_unless_kept(model, args, kwargs, pipelined_call)
         finally:
             self._is_in_call = False
 
@@ -108,7 +108,7 @@ class RemotePipelinedModel(PipelinedModel):
         self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], original_call: Callable[..., Any]
     ) -> Any:
         # The layers' settings were recorded at the first batch, without a cache.
-        change = self._apply_cache_option(model, (), {}, self._describe_layer_change)
+        change = self._call_without_cache_unless_kept(model, (), {}, self._describe_layer_change)
         uses_stages = not (change or attention_cache.needs_cache(model, args, kwargs))
         return original_call(use_cache=False) if uses_stages else original_call()
 

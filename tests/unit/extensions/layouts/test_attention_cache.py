@@ -33,6 +33,28 @@ def test_cache_survives_later_calls(read):
     torch.testing.assert_close(read(output).layers[1].keys, model(ids).cache.layers[1].keys)
 
 
+@pytest.mark.parametrize("return_dict", [True, False])
+@pytest.mark.parametrize("name", ["BertModel", "GPT2Model", "GPT2LMHeadModel", "GPTNeoXModel"])
+def test_output_has_same_items_as_in_plain_call(name, return_dict):
+    model_class = getattr(pytest.importorskip("transformers"), name)
+    config = model_class.config_class(hidden_size=8, num_hidden_layers=2, num_attention_heads=2, vocab_size=20)
+    model, ids = model_class(config).eval(), torch.randint(20, (2, 5))
+    expected = model(ids, output_hidden_states=True, return_dict=return_dict)
+    output = call(model, ids, output_hidden_states=True, return_dict=return_dict)
+    assert (type(output), len(output)) == (type(expected), len(expected))
+    for index in range(len(expected)):
+        if hasattr(expected[index], "layers"):
+            torch.testing.assert_close(output[index].layers[1].keys, expected[index].layers[1].keys)
+        else:
+            torch.testing.assert_close(output[index], expected[index])
+
+
+def test_output_has_no_cache_with_gradient_checkpointing():
+    model, ids = build()
+    model.gradient_checkpointing_enable()
+    assert call(model, ids, output_hidden_states=True).keys() == model(ids, output_hidden_states=True).keys()
+
+
 def test_cache_may_be_passed_by_position():
     model, ids = build()
     assert call(model, ids, call(model, ids).cache).cache.get_seq_length() == 10
