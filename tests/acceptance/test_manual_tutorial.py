@@ -73,7 +73,7 @@ def test_tutorial_matches_output_on_two_machines(start_user) -> None:
 
 def edit_script() -> str:
     script = readme.files(QUICK_START)["train.py"]
-    replacements = [re.search("replace `(.*?)` with `(.*?)`", TUTORIAL).groups()]
+    replacements = re.findall("replace `(.*?)` with `(.*?)`", TUTORIAL)
     for old, new in [*replacements, *((line, line + addition) for line, addition in ADDITIONS.items())]:
         assert old in script
         script = script.replace(old, new)
