@@ -101,7 +101,8 @@ def _override_use_cache(configs: Sequence[Any], value: bool) -> Iterator[None]:
 
 def _returns_no_cache(model: nn.Module) -> bool:
     """True for an encoder such as BERT, and with gradient checkpointing, whatever ``use_cache`` says in the config."""
-    if any(each.training and vars(each).get("gradient_checkpointing") for each in model.modules()):
+    is_checkpointing = any(each.training and vars(each).get("gradient_checkpointing") for each in model.modules())
+    if is_checkpointing and torch.is_grad_enabled():
         return True
     flags = [vars(each)[name] for each in model.modules() for name in ("is_causal", "is_decoder") if name in vars(each)]
     return bool(flags) and not any(flags)

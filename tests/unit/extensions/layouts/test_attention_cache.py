@@ -51,7 +51,7 @@ def test_output_has_same_items_as_in_plain_call(name, return_dict):
 
 def test_output_has_no_cache_with_gradient_checkpointing():
     model, ids = build()
-    model.gradient_checkpointing_enable()
+    model.activation_checkpointing_enable()
     assert call(model, ids, output_hidden_states=True).keys() == model(ids, output_hidden_states=True).keys()
 
 
