@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from paceline.cli.terminal.progress import RunProgress
 from paceline.config import Job
 from paceline.events import Epoch, Metric, read_records
+from paceline.protocol.run_progress import RunProgress
 from tests.support.hosts.machines import COUNTING_SCRIPT, SAMPLES, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER

@@ -34,7 +34,6 @@ from paceline.cli.parsing.script_kind import library_warnings
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
-from paceline.cli.terminal.progress import RunProgress
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
 from paceline.config import OPTIONS, Job
 from paceline.config.forwarded_variables import assigned_variables, missing_variable_warnings
@@ -49,6 +48,7 @@ from paceline.errors import ConfigError, Interrupted, PacelineError, ScriptError
 from paceline.events import Metric, Notice, Record, Summary, Wrapped
 from paceline.hosts.files.file_planner import missing_include_warnings
 from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
+from paceline.protocol.run_progress import RunProgress
 from paceline.report.plots import plot_gradient_norms, plot_loss
 from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally

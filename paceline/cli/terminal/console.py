@@ -25,7 +25,6 @@ from paceline.cli.terminal import formatting
 from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen as new_screen
 from paceline.cli.terminal.panel import Panel, is_background_job
-from paceline.cli.terminal.progress import ProgressLineData, RunProgress
 from paceline.cli.terminal.worker_table import format_bar, format_bottleneck, format_machine_table, format_worker_table
 from paceline.config import Job
 from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
@@ -45,6 +44,7 @@ from paceline.events import (
     WorkerStatuses,
     Wrapped,
 )
+from paceline.protocol.run_progress import ProgressLineData, RunProgress
 from paceline.report.old_notices import has_subkind
 
 REDRAW_INTERVAL_S = 0.1

@@ -15,12 +15,12 @@ from paceline.cli.terminal.console import (
     format_result_line,
     format_run_header,
 )
-from paceline.cli.terminal.progress import ProgressLineData
 from paceline.config import Job
 from paceline.events import Epoch, LongWait, Notice, Output, Started, Summary, Wrapped
 from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.effects import MessageReceived, ShowMessage
+from paceline.protocol.run_progress import ProgressLineData
 from tests.support.fake_engine import metric, summary
 
 JOB = Job("train", epochs=1)

@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from paceline.cli.terminal.console import format_plain_progress
-from paceline.cli.terminal.progress import WARM_UP_STEPS, RunProgress
 from paceline.config import Job
 from paceline.events import Epoch, Metric
+from paceline.protocol.run_progress import WARM_UP_STEPS, RunProgress
 from tests.support.fake_engine import metric
 
 
