@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from paceline.events import MachineStatus
+from paceline.events import MachineStatus, WorkerTotals
 
 STEP_WINDOW_S = 8.0
 MIN_STEP_SAMPLES = 3  # so that one evaluation or compilation does not count
@@ -145,3 +145,18 @@ def format_bits_per_s(bytes_per_s: float) -> str:
 
 def format_seconds(seconds: float) -> str:
     return f"{seconds:,.1f} s" if seconds >= 0.999 else f"{round(1e3 * seconds, 2):.3g} ms"
+
+
+def estimate_speedup_over_first_machine(workers: Sequence[WorkerTotals]) -> float | None:
+    """Returns the run's samples per second, divided by what worker 0's machine would train without waiting for other
+    machines. Returns None if no other machine has trained, or if the samples were not counted."""
+    trained = [worker for worker in workers if worker.samples and worker.computing_s > 0]
+    if not trained or trained[0].rank:
+        return None
+    first = trained[0]
+    own = [worker for worker in trained if worker.host == first.host]
+    if len(own) == len(trained):
+        return None
+    alone_samples_per_s = sum(each.samples / (each.computing_s + each.exchanging_s - each.network_s) for each in own)
+    run_s = first.computing_s + first.exchanging_s + first.waiting_s
+    return sum(worker.samples for worker in trained) / run_s / alone_samples_per_s

@@ -3,30 +3,37 @@
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
 from statistics import median_low
+from typing import TypeAlias
 
 from paceline.config import Job
-from paceline.events import Metric, Record, WorkerStatuses, Wrapped
+from paceline.events import Epoch, Metric, Record, WorkerStatuses, Wrapped
+from paceline.paces import Sync
 from paceline.protocol import messages
 from paceline.protocol.hosts.run_tuning import RunMeasurement, TuningLimits, is_sync_cheap
-from paceline.protocol.hosts.tuning_policy import RELAX_S, TuningPolicy
+from paceline.protocol.hosts.tuning_policy import RELAX_S, TuningPolicy, repays_restart
+from paceline.protocol.run_progress import RunProgress
 from paceline.starters.launcher_client import LauncherClient
 
 _INTERVAL_S = 1.0
 _NUM_SIZE_SAMPLES = 9
-_SYNC_ADVICE = (
-    "auto  these links are fast enough for sync, which learns more from each sample, but a run cannot change to it "
-    "while it trains: paceline stop; paceline resume --pace sync --codec none"
-)
+_SYNC_REASON = "auto  these links are fast enough for sync, which learns more from each sample"
+
+# Makes the run save a checkpoint, and continue with the changed job. Does nothing if the run is ending.
+RestartWith: TypeAlias = Callable[[Callable[[Job], Job], LauncherClient], None]
 
 
 class RunTuner:
-    """``min_workers``: no machine waits if fewer would be left."""
+    """``min_workers``: no machine waits if fewer would be left. ``restart_with``: None if the run cannot restart."""
 
-    def __init__(self, job: Job, min_workers: int) -> None:
+    def __init__(self, job: Job, min_workers: int, restart_with: RestartWith | None) -> None:
         self._job = job
+        self._restart_with = restart_with
         chooses_pace = "pace" in job.auto_options
         has_periods = job.pace.averages_parameters
         has_fixed_hosts = job.is_ddp_script or job.server_hosts > 1 or job.servers_apart
@@ -44,11 +51,16 @@ class RunTuner:
         self._gradient_sizes_bytes = deque[int](maxlen=_NUM_SIZE_SAMPLES)
         self._num_machines = 1
         self._next_update_s = 0.0
-        self._may_advise_sync = chooses_pace and has_periods and job.step_times is None  # no trial has ruled it out
-        self._sync_advice_time_s = math.inf
+        self._may_choose_sync = chooses_pace and has_periods and job.step_times is None  # no trial has ruled it out
+        self._sync_choice_time_s = math.inf
+        self._progress = RunProgress(job)
+        self._progress_lock = threading.Lock()
+        self._creation_time_s = time.monotonic()
+        self._first_step_time_s = math.inf
 
     def on_record(self, record: Record) -> None:
         """May be called while ``poll`` runs."""
+        self._add_progress(record)
         if isinstance(record, WorkerStatuses):
             self._statuses = record
         elif isinstance(record, Wrapped):
@@ -56,6 +68,14 @@ class RunTuner:
         elif isinstance(record, Metric) and record.bytes_sent and self._num_machines > 1:
             # Gradients may be sparse. On each route, all but one machine send and receive them once.
             self._gradient_sizes_bytes.append(record.bytes_sent // (2 * (self._num_machines - 1)))
+
+    def _add_progress(self, record: Record) -> None:
+        with self._progress_lock:
+            if isinstance(record, Epoch):
+                self._progress.reset_epoch_progress(record)
+            elif isinstance(record, Metric):
+                self._progress.add_metric(record)
+                self._first_step_time_s = min(self._first_step_time_s, time.monotonic())
 
     def poll(self, launcher: LauncherClient) -> None:
         now_s = time.monotonic()
@@ -79,7 +99,7 @@ class RunTuner:
             step_ranges_s=statuses.step_ranges_s,
             is_balanced=self._job.balance or statuses.is_balance_requested,
         )
-        self._advise_sync_once(run, launcher, now_s)
+        self._choose_sync_if_better(run, launcher, now_s)
         before = self._policy.tuning
         if (change := self._policy.update(run, now_s)) is not None:
             self.wait_reason_by_name |= change.wait_reasons
@@ -95,9 +115,27 @@ class RunTuner:
         sizes_bytes = self._gradient_sizes_bytes.copy()
         return median_low(sizes_bytes) if len(sizes_bytes) == _NUM_SIZE_SAMPLES else 0
 
-    def _advise_sync_once(self, run: RunMeasurement, launcher: LauncherClient, now_s: float) -> None:
-        is_cheap = self._may_advise_sync and is_sync_cheap(run)
-        self._sync_advice_time_s = min(self._sync_advice_time_s, now_s + RELAX_S) if is_cheap else math.inf
-        if now_s >= self._sync_advice_time_s:
-            self._may_advise_sync = False
-            launcher.notify_user(_SYNC_ADVICE, "adapt")
+    def _choose_sync_if_better(self, run: RunMeasurement, launcher: LauncherClient, now_s: float) -> None:
+        is_cheap = self._may_choose_sync and is_sync_cheap(run)
+        self._sync_choice_time_s = min(self._sync_choice_time_s, now_s + RELAX_S) if is_cheap else math.inf
+        if not is_cheap or not self._repays_restart(now_s) or now_s < self._sync_choice_time_s:
+            return
+        self._may_choose_sync = False
+        codec = "none" if "codec" in self._job.auto_options else self._job.codec
+        flags = f"--pace sync --codec {codec}"
+        if self._restart_with is None:
+            launcher.notify_user(f"{_SYNC_REASON}. To change to it: paceline stop; paceline resume {flags}", "adapt")
+        else:
+            text = f"{_SYNC_REASON}, so the script starts again from a checkpoint. To begin that way, add {flags}"
+            launcher.try_request(messages.UserNotice(text, "adapt"))  # at once, since the launcher ends next
+            self._restart_with(lambda job: replace(job, pace=Sync(), codec=codec), launcher)
+
+    def _repays_restart(self, now_s: float) -> bool:
+        with self._progress_lock:
+            progress = self._progress.compute_progress_line_data()
+        return repays_restart(
+            start_s=self._first_step_time_s - self._creation_time_s,
+            trained_s=now_s - self._first_step_time_s,
+            eta_s=progress.eta_s,
+            is_epoch_eta=progress.is_epoch_eta,
+        )

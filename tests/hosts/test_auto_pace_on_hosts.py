@@ -66,7 +66,7 @@ def assert_trained_with_choice(ended: CommandResult, first: CommandResult | None
     """``first``: the command that has chosen, if ``ended`` has resumed its run."""
     assert ended.code == 0, ended.out + ended.err
     output = (first or ended).out + (first or ended).err
-    (choice,) = re.findall(r"auto  --pace (\S+) --codec (\w+).*: a step computes", output)
+    (choice,) = re.findall(r"auto  --pace (\S+) --codec (\w+).*: (?:a step computes|the run measures)", output)
     (path,) = ended.cwd.glob("runs/**/config.toml")
     config = tomllib.loads(path.read_text())
     assert (config["pace"], config["codec"]) == choice
@@ -91,10 +91,10 @@ def test_ssh_run_overlaps(
 
 @pytest.mark.slow
 @pytest.mark.skipif(SERVER is None, reason="sshd is not installed (openssh-server)")
-def test_short_flag_scales_lr_and_trial_leaves_nothing_to_warn_of(
+def test_short_flag_scales_lr_and_starts_script_once(
     runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    creates_output = "run.rank or os.makedirs('out', exist_ok=True)\nmodel = "
+    creates_output = "run.rank or os.mkdir('out')\nmodel = "
     runner.write("train.py", WRAP_SCRIPT.replace("model = ", creates_output, 1).replace("ones", "randn"))
     keys = tmp_path_factory.mktemp("keys")
     command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--auto", "train.py")
@@ -103,6 +103,7 @@ def test_short_flag_scales_lr_and_trial_leaves_nothing_to_warn_of(
         ended = runner.start_in(hosts[0].exec_prefix, *command, PATH=path).end()
     assert_trained_with_choice(ended)
     assert "warning" not in ended.out + ended.err
+    assert "x the speed of the first machine alone" in ended.out
     assert 1 < float(re.findall(r"lr_scale ([\d.]+)", ended.out)[-1]) <= 2
 
 

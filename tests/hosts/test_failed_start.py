@@ -52,6 +52,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.01)
 loader = torch.ones(20, 4, 4)"""
     + _LOOP,
 }
+WITH_TRIAL = "--codec", "auto"  # with --auto, a run of --hosts makes no trial
 READS_VARIABLE = "os.environ['SLOPE']"
 
 
@@ -78,7 +79,7 @@ def assert_failed_once(*commands: CommandResult) -> None:
 
 @pytest.mark.parametrize("kind", ["wrap", "ddp"])
 def test_failed_trial_shows_output_machine_and_fix(machines: Machines, kind: str) -> None:
-    ended = run(machines, SCRIPTS[kind].replace("# START", READS_VARIABLE), "--auto")
+    ended = run(machines, SCRIPTS[kind].replace("# START", READS_VARIABLE), *WITH_TRIAL)
     assert_failed_once(ended)
     assert ended.out.count("it loads") == 1
     assert "on 10.77.0.2 raised KeyError: 'SLOPE'" in ended.error
@@ -94,7 +95,7 @@ def test_fix_of_failed_start_works(machines: Machines, kind: str) -> None:
 
 
 def test_wrong_shape_in_trial_is_not_repeated(machines: Machines) -> None:
-    assert_failed_once(run(machines, SCRIPTS["wrap"].replace("Linear(4", "Linear(5"), "--auto"))
+    assert_failed_once(run(machines, SCRIPTS["wrap"].replace("Linear(4", "Linear(5"), *WITH_TRIAL))
 
 
 @pytest.mark.parametrize(
@@ -108,7 +109,7 @@ def test_wrong_shape_in_trial_is_not_repeated(machines: Machines) -> None:
 )
 def test_script_that_fails_only_in_trial_runs(machines: Machines, kind: str, place: str, line: str) -> None:
     machines.write("wandb.py", "import os\nname = None if os.getenv('WANDB_MODE') else 'name'")
-    ended = run(machines, SCRIPTS[kind].replace(place, line), "--auto")
+    ended = run(machines, SCRIPTS[kind].replace(place, line), *WITH_TRIAL)
     assert (ended.code, "not measured: worker" in ended.out) == (0, True)
 
 

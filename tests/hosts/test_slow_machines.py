@@ -130,11 +130,12 @@ def test_resume_and_failover_keep_choosing(start: Start) -> None:
     machines.await_steps(1)
 
 
-def test_open_run_starts_again_at_sync_if_script_refuses_local_steps(start: Start) -> None:
-    script = """
+@pytest.mark.parametrize("table", ["paceline.Embedding(4)", "torch.nn.Embedding(8, 4, sparse=True)"])
+def test_run_starts_again_at_sync_if_script_refuses_local_steps(start: Start, table: str) -> None:
+    script = f"""
 import torch, paceline
 run = paceline.init()
-model = torch.nn.Sequential(paceline.Embedding(4), torch.nn.Linear(4, 1))
+model = torch.nn.Sequential({table}, torch.nn.Linear(4, 1))
 loader = torch.utils.data.DataLoader(torch.arange(8), 4)
 model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), 0.01), loader)
 for batch in loader:
@@ -145,3 +146,45 @@ for batch in loader:
     words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--auto", "train.py"
     ended = start(1, script).paceline(0, "run", *words).end()
     assert (ended.code, "to start it only once, add --pace sync" in ended.err) == (0, True), ended.out + ended.err
+
+
+# These would train for ten minutes, but their steps take no time once the file "hurry" exists.
+FAST_LINK_SCRIPTS = {
+    "wrap": SLOWABLE_SCRIPT.replace("2400", "8000"),
+    "ddp": """
+import os, sys, time
+import torch, torch.distributed as dist
+
+board, machine = sys.argv[1].removeprefix("at:"), os.uname().nodename[-1]
+dist.init_process_group("gloo")
+torch.manual_seed(dist.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(400, 250))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+sampler = torch.utils.data.DistributedSampler(range(8000))
+for numbers in torch.utils.data.DataLoader(range(8000), sampler=sampler):
+    time.sleep(0 if os.path.isfile(f"{board}/hurry") else 0.15)
+    optimizer.zero_grad()
+    model(torch.randn(2, 400)).square().mean().backward()
+    optimizer.step()
+with open(f"{board}/result-{machine}", "w") as file:
+    file.write(f"[0, 0, {model.module.weight.sum().item()}]")
+""",
+}
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("kind", FAST_LINK_SCRIPTS)
+def test_run_on_fast_link_changes_to_sync(start: Start, kind: str) -> None:
+    machines = start(2, FAST_LINK_SCRIPTS[kind])
+    shared = machines.shared_directory
+    running = machines.paceline(0, "run", "--hosts", f"localhost,{SECOND}", "--auto", "train.py", f"at:{shared}")
+    running.wait_for_output("so the script starts again from a checkpoint")
+    (shared / "hurry").touch()
+    ended = running.end()
+    assert (ended.code, "warning" in ended.out + ended.err) == (0, False), ended.out + ended.err
+    assert json.loads(machines.paceline(0, "runs", "show", "--json").end().out)["info"]["pace"] == "sync"
+    first, second = (json.loads((shared / f"result-{each}").read_text()) for each in (0, 1))
+    assert (first, first[0]) == (second, first[1])
+    if kind == "wrap":
+        samples = [number for each in (0, 1) for number in (shared / f"samples-{each}").read_text().split()]
+        assert sorted(map(int, samples)) == [*range(8000)]

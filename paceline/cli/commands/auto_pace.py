@@ -1,8 +1,8 @@
-"""``--pace auto`` and ``--codec auto`` on several machines: a trial run measures, and the real run gets the choice.
+"""Makes the first choice for ``--pace auto`` and ``--codec auto`` on several machines.
 
-The trial is an ordinary run of the same starter, with local steps, so that its steps send nothing. The real run has
-ordinary options in its config.toml, so a resume and a failover begin with them. With ``--hosts``, the run keeps
-choosing (``starters/run_tuner.py``), so it needs no trial for a period or a codec alone.
+With ``--hosts``, the run begins with local steps, and keeps choosing while it trains (``starters/run_tuner.py``). Where
+it cannot, a trial run measures first. That is an ordinary run of the same starter, with local steps, so that its steps
+send nothing. The real run has ordinary options in its config.toml, so a resume and a failover begin with them.
 """
 
 from __future__ import annotations
@@ -141,15 +141,15 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
 
 
 def _choose_without_trial(job: Job, auto: Collection[str]) -> tuple[Job, str] | None:
-    """Returns None if only a trial can tell whether ``sync`` pays, or which codec it needs."""
+    """Returns None if the run could not correct the choice while it trains, as with servers or without local steps."""
     is_alone = {*parse_worker_hosts(job.hosts or "")} <= {*local_names_and_addresses()}
     if is_alone and not (expects_other_hosts(job) or job.advertise):
         return job, ONE_MACHINE_REASON
-    if not is_alone and ("pace" in auto or not job.pace.averages_parameters or job.servers):
-        return None
     refusal = _find_conflict(job, pace=_FIRST_PACE) if "pace" in auto else ""
     pace = _FIRST_PACE if "pace" in auto and not refusal else job.pace
-    reason = "no trial; the run measures its machines and links while it trains, and keeps choosing"
+    if not is_alone and (not pace.averages_parameters or job.servers):
+        return None
+    reason = "the run measures its machines and links while it trains, and keeps choosing"
     if not pace.averages_parameters:
         reason = "not measured, since the other machines come later"
     chosen = replace(job, pace=pace, codec=_FIRST_CODEC if "codec" in auto else job.codec)

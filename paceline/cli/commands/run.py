@@ -48,8 +48,10 @@ from paceline.errors import ConfigError, Interrupted, PacelineError, ScriptError
 from paceline.events import Metric, Notice, Record, Summary, Wrapped
 from paceline.hosts.files.file_planner import missing_include_warnings
 from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
+from paceline.protocol.machine_speeds import estimate_speedup_over_first_machine
 from paceline.protocol.run_progress import RunProgress
 from paceline.report.plots import plot_gradient_norms, plot_loss
+from paceline.report.run_directories import read_run_directory
 from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally
 from paceline.starters.copies.object_store import require_store_driver
@@ -138,7 +140,8 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     if job.engine != "local":
         if settings.auto:
             job = _resolve_auto_via_ray_or_ssh(job, program, show, settings.auto, correctable)
-        if "pace" in settings.auto and job.step_times is None:  # no trial has shown that the script takes local steps
+        # Without a trial, nothing has shown that the script can take local steps.
+        if "pace" in {*settings.auto, *job.auto_options} and job.step_times is None:
             correctable |= {"pace"}
         return train_via_ray_or_ssh(job, program, show, correctable=correctable)
     return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
@@ -346,7 +349,8 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
     image = plot_loss(directory)
     plot = formatting.format_path_relative_to_cwd(image) if image is not None else None
     if summary.steps or summary.status == "done":
-        console.log(format_result_line(summary, *extras.line_items, with_time_shares=not job.uses_torch_groups))
+        items = *extras.line_items, *_compare_with_first_machine(console, job, directory)
+        console.log(format_result_line(summary, *items, with_time_shares=not job.uses_torch_groups))
     why = (
         explain_waiting(job, summary, usable_cores(), has_lost_worker=console.has_lost_process)
         if extras.slowdown_reason is None
@@ -373,6 +377,18 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
     elif summary.status == "failed" and (command := resume_command(directory, job.engine)):
         console.log(f"  next    {command}")
     return plot
+
+
+def _compare_with_first_machine(console: Console, job: Job, directory: Path) -> list[str]:
+    """Returns an item for the result line; none if the first machine's own times do not tell its speed alone."""
+    has_whole_steps = job.stages == 1 and not job.servers and not job.uses_torch_groups
+    if job.engine != "ssh" or not has_whole_steps or console.has_lost_process or console.is_resumed:
+        return []
+    with suppress(PacelineError):
+        info = read_run_directory(directory).info
+        if info is not None and (speedup := estimate_speedup_over_first_machine(info.worker_times)) is not None:
+            return [f"about {speedup:.1f}x the speed of the first machine alone"]
+    return []
 
 
 def _interrupted_error_with_resume(failure: Interrupted, console: Console, job: Job) -> Interrupted:

@@ -112,6 +112,7 @@ class Console:
         self.summary: Summary | None = None
         self.run_directory: str | None = None
         self.has_lost_process = False  # True if a process died or moved during the run
+        self.is_resumed = False  # True if the run has continued from a checkpoint
         self.is_script_unwrapped = False  # True if the script has trained without run.wrap
 
     def __call__(self, record: Record) -> None:
@@ -156,6 +157,7 @@ class Console:
                 self.progress.reset_epoch_progress(msgspec.structs.replace(record, last_epoch=None))
             case Started():
                 self.progress = RunProgress(self._job, record.step)
+                self.is_resumed = record.step > 0
                 self._current_long_wait = None  # the run may have restarted
                 self._silent_hosts = ()
                 if record.directory != self.run_directory:

@@ -30,6 +30,15 @@ _SHARDS_PER_SERVER = 2
 _MIN_SHARD_NUMEL = 1 << 16  # fewest parameter values in a shard; below this, synchronization costs more than it gains
 
 
+def reject_unmeasured_local_steps(job: Job) -> None:
+    """Call it for a model with sparse gradients in a new run. Raises ConfigError if ``--pace auto`` has chosen local
+    steps without knowing that; ``paceline run`` then starts again with ``sync``. An open run does not, since it would
+    lose the machines that have joined."""
+    if job.pace.averages_parameters and "pace" in job.auto_options and job.step_times is None and not job.open:
+        what = f"--pace {job.pace} would send whole tables instead of the model's sparse gradients"
+        raise ConfigError(what, options={"pace": "sync"}, refused_flag=f"--pace {job.pace}")
+
+
 def build_optimizer_spec(
     optimizer: optim.Optimizer,
     names: dict[int, str],

@@ -5,6 +5,7 @@
    with each such change.
 3. A waiting machine is not measured. It is tried again after a delay that doubles with each failure, and sooner if the
    others have changed so that it would help.
+4. A change to ``sync`` needs a restart. It must be right for RELAX_S, and the rest of the run must repay the restart.
 """
 
 from __future__ import annotations
@@ -30,7 +31,14 @@ from paceline.protocol.machine_speeds import MIN_STEP_SAMPLES, STEP_WINDOW_S
 CONFIRM_S = 5.0
 RELAX_S = 30.0
 RETRY_COST_FACTOR = 20  # failed tries of a machine take at most one part in this many of the time
+RESTART_COST_FACTOR = 15  # ``sync`` saves about 8 % of the time, so it repays a start in this many times as long
 _EARLY_RETRY_FRACTION = 0.1
+
+
+def repays_restart(*, start_s: float, trained_s: float, eta_s: float | None, is_epoch_eta: bool) -> bool:
+    """``start_s``: how long the run took to start. A run of unknown length is assumed to be at most half over."""
+    remaining_s = max(trained_s, eta_s or 0.0) if eta_s is None or is_epoch_eta else eta_s
+    return remaining_s >= RESTART_COST_FACTOR * start_s
 
 
 class _WaitingMachine(NamedTuple):

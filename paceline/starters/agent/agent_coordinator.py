@@ -19,6 +19,7 @@ from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_starter import AgentStarter
 from paceline.starters.agent.cluster_monitor import ClusterMonitor
 from paceline.starters.run_supervisor import Supervisor
+from paceline.starters.run_tuner import RestartWith
 
 
 class CoordinatorSteppedDownError(PacelineError):
@@ -37,6 +38,7 @@ class AgentCoordinator:
     cluster: ClusterMonitor
     reserved_port_sockets: Sequence[socket.socket]
     is_restart: Callable[[PacelineError], bool] = lambda error: False
+    restart_with: RestartWith | None = None
 
     def run(
         self,
@@ -51,7 +53,7 @@ class AgentCoordinator:
         """
         config = self.config
         summaries = list[Summary]()
-        starter = AgentStarter(config, self.cluster, self.reserved_port_sockets)
+        starter = AgentStarter(config, self.cluster, self.reserved_port_sockets, self.restart_with)
         supervisor = Supervisor(
             starter,
             decode_job(config.encoded_job),

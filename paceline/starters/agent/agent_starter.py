@@ -34,7 +34,7 @@ from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
 from paceline.starters.agent.thread_counts import threads_per_worker
 from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
 from paceline.starters.launcher_client import LauncherClient
-from paceline.starters.run_tuner import RunTuner
+from paceline.starters.run_tuner import RestartWith, RunTuner
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId
 from paceline.starters.task_factory import TaskFactory
 
@@ -48,8 +48,13 @@ class AgentStarter:
     """The ``Starter`` for ``--hosts``. ``reserved_port_sockets``: the sockets that reserve the proxies' ports."""
 
     def __init__(
-        self, config: AgentConfig, cluster: ClusterMonitor, reserved_port_sockets: Sequence[socket.socket]
+        self,
+        config: AgentConfig,
+        cluster: ClusterMonitor,
+        reserved_port_sockets: Sequence[socket.socket],
+        restart_with: RestartWith | None,
     ) -> None:
+        self._restart_with = restart_with
         self._config = config
         self._cluster = cluster
         self._available_hosts: Collection[int] = cluster.table.available_hosts
@@ -86,7 +91,7 @@ class AgentStarter:
             lambda rank: self._forget(ProcessId("worker", rank)),
             lambda rank: self.start(ProcessId("worker", rank)),
         )
-        self._tuner = RunTuner(job, table.min_workers)
+        self._tuner = RunTuner(job, table.min_workers, self._restart_with)
         self._has_reported_lost_parameters = False
         self._progress_counter = ProgressCounter(config.run_directory)
         ports, server_ports = worker_and_server_ports(

@@ -7,8 +7,13 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from paceline.events import MachineStatus
-from paceline.protocol.machine_speeds import LinkSpeeds, StepTimeWindow, find_bottleneck
+from paceline.events import MachineStatus, WorkerTotals
+from paceline.protocol.machine_speeds import (
+    LinkSpeeds,
+    StepTimeWindow,
+    estimate_speedup_over_first_machine,
+    find_bottleneck,
+)
 
 MBIT = 125_000
 
@@ -73,3 +78,24 @@ def test_nothing_is_named_for_noise_or_while_nobody_waits(seed: int) -> None:
     assert find_bottleneck(noisy) is None
     unequal = [*noisy, machine("e", step_s=30, megabits=1)]
     assert find_bottleneck([replace(each, network=0.05, waiting=0.05) for each in unequal]) is None
+
+
+def totals(rank, host, samples, *, waiting_s=0.0, network_s=0.0):
+    """A worker in a run of 100 s."""
+    return WorkerTotals(rank, host, samples, 100 - waiting_s - network_s, waiting_s, network_s, network_s)
+
+
+@pytest.mark.parametrize(
+    ("workers", "expected"),
+    [
+        ([totals(0, "a", 500), totals(1, "b", 500)], 2.0),
+        ([totals(0, "a", 500, network_s=75), totals(1, "b", 500, network_s=75)], 0.5),
+        ([totals(0, "a", 500, waiting_s=50), totals(1, "b", 500)], 1.0),  # the second machine is half as fast
+        ([totals(0, "a", 500), totals(1, "a", 500), totals(2, "b", 500)], 1.5),
+        ([totals(0, "a", 500), WorkerTotals(1, "b", 100, 20, 0, 0)], 1.2),  # the second machine has joined late
+        ([totals(0, "a", 500), totals(1, "a", 500)], None),
+        ([totals(0, "a", 0), totals(1, "b", 0)], None),
+    ],
+)
+def test_speedup_compares_with_first_machine_without_waits(workers, expected):
+    assert estimate_speedup_over_first_machine(workers) == pytest.approx(expected)

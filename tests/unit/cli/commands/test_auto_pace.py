@@ -155,11 +155,16 @@ def test_exported_job_spells_out_short_flag(capsys: pytest.CaptureFixture[str]) 
 @pytest.mark.parametrize(
     ("options", "auto", "choice"),
     [
-        ({"hosts": "localhost", "port": 29500}, "pace codec", "overlap:4:1 --codec int8: no trial"),
-        ({"hosts": "localhost", "port": 29500, "codec": "bf16"}, "pace", "overlap:4:1 --codec bf16: no trial"),
+        ({"hosts": "localhost", "port": 29500}, "pace codec", "overlap:4:1 --codec int8: the run measures"),
+        ({"hosts": "localhost", "port": 29500, "codec": "bf16"}, "pace", "overlap:4:1 --codec bf16: the run measures"),
         ({"hosts": "localhost", "port": 29500, "split_batches": True}, "pace codec", "sync --codec int8: not measured"),
+        ({"hosts": "localhost,b", "workers": 2}, "pace codec", "overlap:4:1 --codec int8: the run measures"),
         ({"hosts": "localhost"}, "pace codec", "sync --codec none: all workers are on one machine"),
-        ({"hosts": "localhost,b", "workers": 2, "pace": "overlap:8"}, "codec", "overlap:8 --codec int8: no trial"),
+        (
+            {"hosts": "localhost,b", "workers": 2, "pace": "overlap:8"},
+            "codec",
+            "overlap:8 --codec int8: the run measures",
+        ),
     ],
 )
 def test_run_that_can_choose_later_has_no_trial(options: dict, auto: str, choice: str) -> None:

@@ -18,7 +18,7 @@ from paceline.protocol.hosts.run_tuning import (
     choose_tuning,
     is_sync_cheap,
 )
-from paceline.protocol.hosts.tuning_policy import TuningPolicy
+from paceline.protocol.hosts.tuning_policy import TuningPolicy, repays_restart
 
 MBIT = 125_000
 LIMITS = TuningLimits(pace=Overlap(4, 1), may_double=True, may_change_codec=True, min_workers=1)
@@ -180,3 +180,19 @@ def test_slower_machine_gets_smaller_batches_if_that_beats_waiting(run: RunMeasu
 
 def test_download_that_other_downloads_crowd_out_changes_nothing() -> None:
     assert choose_tuning(cluster((3, None, None, None), (95, 60, 33, 2), has_hub=True), LIMITS, START) is None
+
+
+@pytest.mark.parametrize(
+    ("trained_s", "eta_s", "is_epoch_eta", "expected"),
+    [
+        (30, 300, False, True),
+        (3000, 290, False, False),  # the run is nearly over
+        (30, 300, True, True),  # this epoch alone is long enough
+        (30, 10, True, False),
+        (300, 10, True, True),
+        (290, None, False, False),
+        (300, None, False, True),
+    ],
+)
+def test_restart_for_sync_needs_long_remainder(trained_s, eta_s, is_epoch_eta, expected):
+    assert repays_restart(start_s=20, trained_s=trained_s, eta_s=eta_s, is_epoch_eta=is_epoch_eta) == expected
