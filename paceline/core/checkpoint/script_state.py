@@ -29,6 +29,7 @@ from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.exchange.average_buffers import ModelBuffers
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory import spill_files
+from paceline.core.params.condensed_state import condense_state
 from paceline.core.params.flat_layout import is_remote
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import table_scalings
@@ -156,17 +157,22 @@ class ScriptState:
         *,
         with_rng: bool = False,
         with_optimizers: bool = True,
+        condense_optimizers: bool = False,
     ) -> dict[str, Any]:
         """Returns the worker's state as a document, and adds its tensors to ``tensors`` (aliases, to be copied before
         the next step). ``with_rng``: includes random generators and the script's variables, as a checkpoint does.
-        Raises ConfigError."""
+        ``condense_optimizers``: approximates Adam's state, which a checkpoint must not. Raises ConfigError."""
         states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
         if with_rng and (devices := self._model_devices()):
             states["model_devices"] = list(devices)
         if with_rng and self._owner is not None and (variables := self._owner.snapshot_for_checkpoint()) is not None:
             states[VARIABLES_KEY] = variables[0]
             tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
-        local_states: list[Any] = [each.local_state() for each in dist_optimizers if with_optimizers]
+        local_states: list[Any] = [
+            _condense_local_state(each) if condense_optimizers else each.local_state()
+            for each in dist_optimizers
+            if with_optimizers
+        ]
         if self.shards is not None:
             states[HAS_SHARDS_KEY] = True
             local_states = [self.shards]
@@ -356,6 +362,11 @@ class ScriptState:
 
     def _non_scheduler_objects(self) -> list[Any]:
         return [item for item in self._kept_objects if not isinstance(item, LRScheduler)]
+
+
+def _condense_local_state(dist_optimizer: LocalOptimizerState) -> dict[int, dict[str, Any]]:
+    states = dist_optimizer.local_state()
+    return {index: condense_state(dist_optimizer.optimizer, state) for index, state in states.items()}
 
 
 def load_random_states(states: dict[str, Any]) -> None:

@@ -15,6 +15,7 @@ from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.core.exchange.periods.period_factory import make_period
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params import optimizers
+from paceline.core.params.condensed_state import expand_state
 from paceline.core.params.count_sketch import count_sketch
 from paceline.core.params.flat_layout import is_active_rows_weight, trainable_parameters
 from paceline.core.params.optimizer_family import detect_family
@@ -157,6 +158,7 @@ class DistOptimizerBase:
 
     def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
         if self.period.takes_local_steps:
+            pairs = ((self.parameters[index], param_state) for index, param_state in state.items())
             optimizers.load_optimizer_state(
-                self.optimizer, ((self.parameters[index], param_state) for index, param_state in state.items())
+                self.optimizer, ((parameter, expand_state(parameter, each)) for parameter, each in pairs)
             )

@@ -162,6 +162,7 @@ class RunState(TrackedRunState):
     state_requests = _shared_array_field()
     state_responses = _journaled_array_field()
     requested_states = _shared_array_field()  # a ``RequestedState``
+    accepts_condensed_state = _shared_array_field()  # 1 if the answer may have ``core/params/condensed_state.py``
     requested_state_epochs = _shared_array_field()  # how many training loops the answering script should have begun
     # A bit for each of the worker's last gradients: 1 if NaN or infinite (protocol/nonfinite_policy.py).
     nonfinite_history = _shared_array_field()
@@ -196,6 +197,7 @@ class RunState(TrackedRunState):
     needs_equal_batches = _shared_array_field(1)  # 1 if it must not do so
     resizable_batch_size = _shared_array_field(1)  # the training loader's; 0 unless its batches can be resized
     requested_snapshot_step = _shared_array_field(1)  # see ``LockstepCalls.request_snapshots``
+    has_several_optimizers = _shared_array_field(1)  # 1 once a script has wrapped a second optimizer, or one again
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
     released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one

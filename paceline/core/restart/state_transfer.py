@@ -46,6 +46,13 @@ class ScriptStateTransfer:
         self.has_provisional_state = False  # True if this worker has loaded a state from another position
         self.has_copied_optimizers = False  # True if this worker has got them before it joined
 
+    @property
+    def may_condense_optimizers(self) -> bool:
+        """True if this worker's optimizer state would cross a network, in a run that compresses its averages."""
+        job = self._context.job
+        is_remote = not (self._script_state.is_script_on_this_host or self._run_state.is_on_this_host[self._rank])
+        return is_remote and job.codec != "none" and job.pace.averages_parameters
+
     def announce_state_request(self) -> None:
         """Announces that this joining worker needs a peer's script state, and so cannot provide its own to others."""
         self._run_state.state_requests[self._rank] = self._run_state.state_responses[self._rank] + 1
@@ -64,6 +71,7 @@ class ScriptStateTransfer:
         position = self._progress.script_position
         needs_position = position.is_training and requested != RequestedState.OPTIMIZERS
         run_state.requested_states[rank] = requested
+        run_state.accepts_condensed_state[rank] = self.may_condense_optimizers
         run_state.requested_state_epochs[rank] = position.num_begun_epochs if needs_position else 0
         run_state.state_requests[rank] = run_state.state_responses[rank] + 2
         run_state.sharding_before_state_request[rank] = 0
@@ -141,9 +149,9 @@ class ScriptStateTransfer:
         channel = self._context.channel
         with_optimizers = self._run_state.requested_states[worker] != RequestedState.ALL_BUT_OPTIMIZERS
         try:
-            document, tensors, _ = pending_state or self._capture_state(with_optimizers=with_optimizers)
+            document, tensors, _ = pending_state or self._capture_state(worker, with_optimizers=with_optimizers)
             if with_optimizers and not document["own"] and self.has_copied_optimizers:
-                own_document, own_tensors, _ = self._capture_state(with_optimizers=True)
+                own_document, own_tensors, _ = self._capture_state(worker, with_optimizers=True)
                 document = document | {"own": own_document["own"]}
                 tensors = own_tensors | tensors
             layout, fd = checkpoint_tensors.pack_to_shared_memory(
@@ -159,9 +167,12 @@ class ScriptStateTransfer:
         finally:
             os.close(fd)
 
-    def _capture_state(self, *, with_optimizers: bool) -> checkpoint_tensors.SavedWorkerState:
+    def _capture_state(self, receiver: int, *, with_optimizers: bool) -> checkpoint_tensors.SavedWorkerState:
         tensors: TensorsByKey = {}
-        document = self._script_state.pack_state(self._dist_optimizers, tensors, with_optimizers=with_optimizers)
+        should_condense = self.may_condense_optimizers or bool(self._run_state.accepts_condensed_state[receiver])
+        document = self._script_state.pack_state(
+            self._dist_optimizers, tensors, with_optimizers=with_optimizers, condense_optimizers=should_condense
+        )
         position = NO_POSITION if self.has_provisional_state else self._progress.script_position
         return document | {POSITION_KEY: list(position)}, tensors, True
 

@@ -204,6 +204,8 @@ class LocalRuntime:
             raise determinism_errors.second_optimizer_error()
         if sparse_param_ids and self.context.resume_checkpoint is None:
             reject_unmeasured_local_steps(self.job)
+        if self.dist_optimizers:
+            self._run_state.has_several_optimizers[0] = 1
         backend = backend_for_optimizer(
             optimizer,
             sparse_param_ids,

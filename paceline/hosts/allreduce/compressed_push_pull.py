@@ -117,6 +117,13 @@ class CoordinatorCompressor(_BucketCompressor):
         for index, values in self._iter_bucket_views(latest):
             torch.neg(values, out=self._negated_worker_params[index])
 
+    def copy_worker_params(self, latest: FlatVectors) -> FlatVectors:
+        """Returns the worker's values of the compressed vectors. ``latest`` gives their sizes."""
+        vectors = {vector: torch.zeros_like(latest[vector]) for vector in self.compressed_vector_names}
+        for index, values in self._iter_bucket_views(vectors):
+            torch.neg(self._negated_worker_params[index], out=values)
+        return vectors
+
     def encode_parameter_deltas(self, latest: FlatVectors) -> Iterator[NamedPayload]:
         """Yields, for each bucket, the compressed difference between the latest parameters and the worker's. The caller
         must send all of them."""

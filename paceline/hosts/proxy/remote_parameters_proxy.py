@@ -262,9 +262,9 @@ class ProxyParameterSender:
             with suppress(LinkEndedError):  # ignored here: sending the next answer raises the same error
                 self._channel.link.send(mirror_messages.ApplyMirrorStep(self._route.index, command))
 
-    def send_latest_parameters(self, call: RpcCall, *, has_just_joined: bool = False) -> list[int]:
+    def send_latest_parameters(self, call: RpcCall, *, has_just_joined: bool, may_approximate: bool) -> list[int]:
         """Sends the latest parameters to the worker; for embedding tables, only the changed rows. Returns the indices
-        of the tables with changed rows."""
+        of the tables with changed rows. ``may_approximate``: a new worker gets them again before it trains."""
         self.worker_num_checkpoint_loads = self._dist_optimizer.memory.num_checkpoint_loads[0]
         self._dist_optimizer.has_pulled_peer_param_edits = False
         self._was_sent_at_shard_end = call.is_call_to(RpcMethods.wait_for_more_batches)
@@ -282,13 +282,20 @@ class ProxyParameterSender:
         compressor = self._route.compressor
         is_first_shard = has_just_joined and self._was_sent_at_shard_end
         sends_exact_later = is_first_shard and self._can_begin_period_with_lossy_parameters
-        self.has_lossy_parameters = compressor is not None and (is_step or sends_exact_later) and not should_compare
+        # A comparison of blocks would find none equal after an approximation.
+        is_refinement = sends_exact_later and self.has_lossy_parameters
+        is_difference = (is_step or sends_exact_later) and not should_compare
+        is_approximation = may_approximate and self._can_approximate_parameters
+        self.has_lossy_parameters = compressor is not None and (is_difference or is_refinement or is_approximation)
         sent_vectors: Collection[str] = ()
         if compressor is not None and self.has_lossy_parameters:
             sent_vectors = compressor.compressed_vector_names
             for name, data in compressor.encode_parameter_deltas(vectors):
                 self._send_tensor(name, data)
         elif compressor is not None:
+            if self._can_begin_period_with_lossy_parameters and self._context.run_state.joining[self._context.rank]:
+                # The others train during the transfer, and later differences must fit what has arrived.
+                vectors = {vector: values.clone() for vector, values in vectors.items()}
             compressor.record_worker_params(vectors)
         spans: Sequence[tuple[str, int, int]] = [
             (vector, 0, size) for vector, size in self._layout.dense_vector_sizes.items()
@@ -308,9 +315,9 @@ class ProxyParameterSender:
                 self._send_range(name, vectors[vector], start, stop, should_compare=should_compare)
         for param_index, row_ranges in tables.items() if not has_parameters else ():
             self._send_differing_rows(param_index, vectors, row_ranges)
-        if sends_exact_later and self.has_lossy_parameters:
+        if sends_exact_later and self.has_lossy_parameters and compressor is not None:
             self._background_parameters = BackgroundParameters(
-                self._channel.link, f"exact/{self._route.index}", vectors
+                self._channel, self._route.index, vectors, compressor.copy_worker_params(vectors)
             )
             if not self._route.has_new_group:  # else it would delay the calls with which the hosts connect
                 self._background_parameters.start()
@@ -325,15 +332,22 @@ class ProxyParameterSender:
         """True if the period's average will be relayed, which keeps exact parameters exact."""
         return self._route.update_codec is not None and not has_sparse_params(self._dist_optimizer.spec)
 
+    @property
+    def _can_approximate_parameters(self) -> bool:
+        """True if a new worker's first parameters may be compressed. Smaller integers than int8 would spoil its first
+        period. Until the run's first average, the worker probably has the exact ones already."""
+        is_precise = self._context.job.codec == "int8"
+        return is_precise and self._can_begin_period_with_lossy_parameters and self._dist_optimizer.step > 0
+
     def _finish_background_transfer(self) -> None:
         transfer, self._background_parameters = self._background_parameters, None
         if transfer is None:
             return
         with self._context.run_state.report_waiting(AWAITS_SERVED_WORKER):
-            transfer.finish()
-        self._channel.call_worker(remote_messages.UseExactParameters(self._route.index))
+            transfer.wait_until_queued()
+        transfer.apply_on_worker()
         self.has_lossy_parameters = False
-        self._route.add_sent_bytes(sum(values.nbytes for values in transfer.vectors.values()))
+        self._route.add_sent_bytes(transfer.sent_bytes)
         if self._route.compressor is not None:
             self._route.compressor.record_worker_params(transfer.vectors)
 

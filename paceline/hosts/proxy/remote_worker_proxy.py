@@ -223,9 +223,10 @@ class _RemoteScriptState(ScriptState):
         *,
         with_rng: bool = False,
         with_optimizers: bool = True,
+        condense_optimizers: bool = False,
     ) -> dict[str, Any]:
         request = remote_messages.GetScriptState(
-            with_rng, self._parts.names_in_use() if with_rng else (), with_optimizers
+            with_rng, self._parts.names_in_use() if with_rng else (), with_optimizers, condense_optimizers
         )
         response = self._channel.call_worker(request)
         document, received_tensors = self._channel.inbox.take_packed("kept", response.value)

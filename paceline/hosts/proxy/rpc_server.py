@@ -33,6 +33,7 @@ from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.allreduce.placement import job_allows_mirrors
 from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.hosts.proxy.joiner_weights import NeededWeights, find_needed_weights
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyModelBuffers
 from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
 from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizer, wrap_remote_optimizer
@@ -498,21 +499,6 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     # --- the status in each answer ---
 
-    def _should_postpone_weights(self, call: RpcCall) -> bool:
-        """True if the others will average again before a joining worker can take its first step."""
-        runtime = self._runtime
-        job = self._context.job
-        fast_forward = runtime.components.fast_forward
-        if self._had_joined_at_last_reply or not (job.pace.averages_parameters or job_allows_mirrors(job)):
-            return False
-        if not runtime.has_joined:
-            return call.is_call_to(RpcMethods.wrap_loader) and fast_forward.resume_checkpoint is None
-        loader = fast_forward.loader_at_join
-        assignment = None if loader is None else runtime.epoch_tracker.batches.shard_assignment(loader)
-        has_no_shard = assignment is not None and assignment.shard_index < 0
-        has_waited = call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop)
-        return has_no_shard and call.belongs_to_protocol(LoopCalls) and not has_waited
-
     def _send_updates_and_build_status(self, call: RpcCall) -> remote_messages.RemoteStatus:
         """Sends the parameters and buffers that the worker needs after this call. Returns the status for the answer."""
         runtime = self._runtime
@@ -525,7 +511,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 is_main=runtime.is_main,
             )
         has_just_joined = runtime.has_joined and not self._had_joined_at_last_reply
-        postpones_weights = self._should_postpone_weights(call)
+        needed = NeededWeights.EXACT if self._had_joined_at_last_reply else find_needed_weights(call, runtime)
+        postpones_weights = needed is NeededWeights.NONE
         self._had_joined_at_last_reply = runtime.has_joined and not postpones_weights
         has_waited = epoch_tracker.barrier.has_waited_for_peers
         if call.is_call_to(RpcMethods.all_reduce_sum):
@@ -569,7 +556,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             else:
                 if dist_optimizer.route.has_remote_servers:
                     server_waits[index] = dist_optimizer.sender.make_wait_for_servers_message(call)
-                updated[index] = dist_optimizer.sender.send_latest_parameters(call, has_just_joined=has_just_joined)
+                updated[index] = dist_optimizer.sender.send_latest_parameters(
+                    call, has_just_joined=has_just_joined, may_approximate=needed is NeededWeights.APPROXIMATE
+                )
                 if has_just_joined:
                     dist_optimizer.sender.average_relay.on_parameters_current(dist_optimizer.dist_optimizer.step)
         total = self._count_network_bytes()

@@ -5,7 +5,7 @@ new parameters <-- remote_parameters.py <-- link <-- remote_parameters_proxy.py
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -23,6 +23,7 @@ from paceline.core.params.sparse_gradients import check_row_indices
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
 from paceline.hosts.allreduce.compressed_updates import make_update_codec
+from paceline.hosts.allreduce.exact_difference import apply_difference, split_into_chunks
 from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.mirror import AVERAGE_SLOT, HostMirror, Mirror
 from paceline.hosts.allreduce.relayed_average import apply_average, should_relay_averages, subtract_compressed_average
@@ -298,6 +299,9 @@ class RemoteOptimizer(DistOptimizerBase):
             if is_compressed:
                 if self.uploader.compressor is None:
                     raise HostError("the coordinator sent compressed parameters, but this run has no codec")
+                if not self.has_pulled_initial_params:  # the first difference is from zeros
+                    for vector in self.uploader.compressor.compressed_vector_names:
+                        self._memory.params[vector].zero_()
                 self.uploader.compressor.apply_parameter_deltas(self._memory.params)
             for param_index in sparse_params:
                 if param_index not in self.replica.worker_slot.sparse_indices:
@@ -313,6 +317,19 @@ class RemoteOptimizer(DistOptimizerBase):
         # keeps parameters that the script has just loaded, such as averaged weights for an evaluation
         if self._checksums_before_load is None:
             self.replica.pull_parameters()
+
+    def use_exact_parameters(self, whole_chunks: Collection[int]) -> list[int]:
+        """Answers ``UseExactParameters``. Raises ConfigError."""
+        inbox = self._client.channel.inbox
+        failed = []
+        for number, chunk in enumerate(split_into_chunks(self.memory.params)):
+            name = f"exact/{self.index}/{number}"
+            if number in whole_chunks:
+                chunk.copy_(inbox.take(name, chunk.dtype, chunk.shape))
+            elif not whole_chunks and not apply_difference(inbox.take(name, torch.uint8).numpy().tobytes(), chunk):
+                failed.append(number)
+        self.has_lossy_parameters = bool(failed)
+        return failed
 
     def pull_from_servers(self, command: remote_messages.WaitForServers) -> None:
         if self.uploader.server_push_pull is None:

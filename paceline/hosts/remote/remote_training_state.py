@@ -96,10 +96,8 @@ class RemoteTrainingState:
             case mirror_messages.ApplyAverage():
                 self._get_optimizer(request.dist_optimizer).apply_average(request)
                 self._advance_standby()
-            case remote_messages.UseExactParameters(dist_optimizer=index):
-                self._get_optimizer(index).has_lossy_parameters = False
-                for vector, values in self._get_optimizer(index).memory.params.items():
-                    self._client.channel.inbox.take_into(f"exact/{index}/{vector}", values)
+            case remote_messages.UseExactParameters():
+                return self._get_optimizer(request.dist_optimizer).use_exact_parameters(request.whole_chunks)
             case remote_messages.GetChecksums():
                 destination = self._client.channel.inbox.get_destination(request.name)
                 return block_checksums(destination[request.start_bytes : request.stop_bytes])
@@ -121,6 +119,7 @@ class RemoteTrainingState:
                     tensors,
                     with_rng=request.include_rng,
                     with_optimizers=request.include_optimizers,
+                    condense_optimizers=request.condense_optimizers,
                 )
                 if request.include_rng and self.parts is not None:
                     self.parts.store_local_states(document, tensors, request.parts_in_use)

@@ -78,6 +78,7 @@ class GetScriptState(RemoteMessage, frozen=True, tag=60):
     include_rng: bool = False
     parts_in_use: tuple[str, ...] = ()  # for a checkpoint: the parts that the worker's host must keep
     include_optimizers: bool = True
+    condense_optimizers: bool = False
 
 
 class FindPart(RemoteMessage, frozen=True, tag=103):
@@ -177,10 +178,12 @@ class GetChecksums(RemoteMessage, frozen=True, tag=100):
 
 
 class UseExactParameters(RemoteMessage, frozen=True, tag=110):
-    """Replaces the worker's compressed copy of the shared parameters with the tensors ``exact/OPTIMIZER/VECTOR``, but
-    not the script's model (``hosts/proxy/background_parameters.py``). Answer: WorkerResponse."""
+    """Makes the worker's compressed copy of the shared parameters exact, but not the script's model. The tensors
+    ``exact/OPTIMIZER/CHUNK`` have the differences (``hosts/proxy/background_parameters.py``). Answer: WorkerResponse,
+    with the chunks that their difference did not fit."""
 
     dist_optimizer: NonNegativeInt
+    whole_chunks: tuple[NonNegativeInt, ...] = ()  # in a second request: those chunks, whose tensors now have values
 
 
 class GetCallSite(RemoteMessage, frozen=True, tag=56):
