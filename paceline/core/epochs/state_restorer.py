@@ -20,6 +20,7 @@ from paceline.core.checkpoint.script_state import WITHOUT_KEPT_OBJECTS, WITHOUT_
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.spill_files import total_bytes
+from paceline.core.params.condensed_state import can_condense
 from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors
 from paceline.errors import format_warning
@@ -36,7 +37,7 @@ from paceline.protocol.position import (
 )
 from paceline.protocol.sync_steps import Waiting
 
-_MIN_EARLY_COPY_BYTES = 1 << 20  # of the parameters
+_MIN_EARLY_COPY_BYTES = 1 << 20  # of the parameters whose optimizer state is not condensed
 # Optimizers that were copied before joining serve for this many times the copy's duration. After that, they are too
 # far behind, and the others lose little by waiting for a new copy.
 _EARLY_COPY_LIFETIME_FACTOR = 10
@@ -102,11 +103,10 @@ class ScriptStateRestorer:
 
     def copy_optimizers_before_joining(self) -> None:
         """Copies worker 0's own optimizers to a worker on another host. The others train on meanwhile; after this
-        worker has joined, they would wait for the transfer."""
+        worker has joined, they would wait for the transfer. A small state comes with the schedulers instead, since
+        each request waits for the end of a period."""
         job = self._context.job
-        is_slow = not self._script_state.is_script_on_this_host and (
-            sum(total_bytes(each.parameters) for each in self._dist_optimizers) >= _MIN_EARLY_COPY_BYTES
-        )
+        is_slow = not self._script_state.is_script_on_this_host and self._count_exact_bytes() >= _MIN_EARLY_COPY_BYTES
         if not (is_slow and job.pace.averages_parameters) or job.is_ddp_script or self.transfer.has_copied_optimizers:
             return
         with self._context.lock:  # a worker that trains alone never waits, and so has not done this
@@ -119,6 +119,16 @@ class ScriptStateRestorer:
             self.transfer.load_state(state, WITHOUT_SCHEDULE | WITHOUT_KEPT_OBJECTS | {"buffers": []})
             self.transfer.has_copied_optimizers = True
             self._optimizers_expiry_s = start_s + _EARLY_COPY_LIFETIME_FACTOR * (time.monotonic() - start_s)
+
+    def _count_exact_bytes(self) -> int:
+        """Returns the size of the parameters whose optimizer state a peer would send whole."""
+        may_condense = self.transfer.may_condense_optimizers
+        return total_bytes(
+            parameter
+            for each in self._dist_optimizers
+            for parameter in each.parameters
+            if not (may_condense and can_condense(each.optimizer, parameter))
+        )
 
     def _request_peer_state(self) -> SavedWorkerState | None:
         has_recent_optimizers = time.monotonic() < self._optimizers_expiry_s
