@@ -4,7 +4,8 @@ Each worker listens on a port and publishes it in the run's key-value store. In 
 the lower one. If a link ends, all gradients go to the coordinator until the hosts reconnect.
 
 With local steps, hosts that cannot all reach each other, as behind NAT, keep only their links to the first host.
-Its worker is then the only reducer, and computes the whole average.
+Its worker is then the only reducer, and computes the whole average. Later groups with the same two hosts skip the
+attempt, since all hosts wait for its timeout.
 """
 
 from __future__ import annotations
@@ -33,13 +34,14 @@ from paceline.protocol.hosts.pace_choice import Route
 
 _CONNECT_TIMEOUT_S = 20.0
 _MESH_TIMEOUT_S = 4.0  # for a connection to another host than the first, once that host listens
+_MESH_RETRY_INTERVAL_S = 600.0  # until a host that was unreachable is tried again
 _POLL_INTERVAL_S = 0.01
 _CLOSE_TIMEOUT_S = 2.0
 _DRAIN_TIMEOUT_S = 10.0  # after one host closes its connection, the others have this long to finish the step's messages
 # Heartbeats within a link's silence timeout. They are few, since h hosts have h(h-1) ends of links, most of them idle.
 _HEARTBEATS_PER_TIMEOUT = 10
 PEER_ROLE = "peer"
-NO_ADDRESS = "- 0 -"  # a worker publishes this instead of an address if it does not average with other hosts
+NO_ADDRESS = "- 0 0 -"  # a worker publishes this instead of an address if it does not average with other hosts
 
 
 class PeerMessageHandler(Protocol):
@@ -111,12 +113,16 @@ class PeerLinks:
     """Connects worker ``rank`` with the lowest rank of each other host.
 
     ``coordinator``: the worker's connection to the coordinator, whose settings the new connections copy.
+    ``retry_time_s_by_host``: the hosts that this worker could not reach. It is updated, and serves all of its groups.
     """
 
-    def __init__(self, rank: int, topology: Topology, coordinator: Link, pace: Pace) -> None:
+    def __init__(
+        self, rank: int, topology: Topology, coordinator: Link, pace: Pace, retry_time_s_by_host: dict[str, float]
+    ) -> None:
         """Starts to listen for connections from other hosts. Raises HostError, LinkEndedError."""
         self.rank = rank
         self._topology = topology
+        self._retry_time_s_by_host = retry_time_s_by_host
         self._needs_same_arithmetic = needs_same_arithmetic(pace)
         local_roots = topology.first_rank_per_host
         # A single reducer saves no traffic over the coordinator. Its gain is overlap, which only local steps have.
@@ -145,15 +151,17 @@ class PeerLinks:
     def wait_for_links(self) -> bool:
         """Waits for links to all other hosts. Returns False if a link fails, or if hosts that need the same arithmetic
         differ in CPU or torch build."""
-        self._topology.publish_to_store(
-            f"peer/{self.rank}", f"{self._listener.host} {self._listener.port} {arithmetic_fingerprint()}"
-        )
+        retry_times_s = (self._retry_time_s_by_host.get(self._topology.host_name(p), 0.0) for p in self.peer_ranks)
+        skips_mesh = time.monotonic() < max(retry_times_s, default=0.0)
+        own_address = f"{self._listener.host} {self._listener.port}"
+        self._topology.publish_to_store(f"peer/{self.rank}", f"{own_address} {skips_mesh:d} {arithmetic_fingerprint()}")
         deadline_s = time.monotonic() + (self._topology.connect_timeout_s or _CONNECT_TIMEOUT_S)
         try:
             addresses = {}
             for peer in self.peer_ranks:
                 published = self._topology.wait_for_value(f"peer/{peer}", deadline_s - time.monotonic())
-                host, port, peer_arithmetic = published.split(" ", 2)
+                host, port, peer_skips_mesh, peer_arithmetic = published.split(" ", 3)
+                skips_mesh |= peer_skips_mesh == "1"
                 has_other_arithmetic = self._needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint()
                 if has_other_arithmetic or published == NO_ADDRESS:
                     return False
@@ -162,7 +170,7 @@ class PeerLinks:
             self.connect_start_s = time.monotonic()
             if self._allows_one_reducer:
                 deadline_s += 2 * _MESH_TIMEOUT_S
-                self._agree_on_route(self._connect_to_lower_ranks(addresses, deadline_s), deadline_s)
+                self._connect_by_best_route(addresses, deadline_s, skips_mesh=skips_mesh)
             else:
                 for peer, address in addresses.items():
                     self._links[peer] = connect(self._link_settings, address, deadline_s - time.monotonic())
@@ -174,16 +182,27 @@ class PeerLinks:
             abort_when_host_is_lost(link, self._topology.host_name(peer))
         return self.are_all_connected
 
-    def _connect_to_lower_ranks(self, addresses: Mapping[int, tuple[str, int]], deadline_s: float) -> Route:
-        """Connects to the lower ranks until one fails. Returns the best route that these links allow."""
+    def _connect_by_best_route(
+        self, addresses: Mapping[int, tuple[str, int]], deadline_s: float, *, skips_mesh: bool
+    ) -> None:
+        """``addresses``: those of the lower ranks. Raises HostError, TimeoutError, ValueError."""
+        first_only = dict(sorted(addresses.items())[:1])
+        unreachable = self._connect_to_lower_ranks(first_only if skips_mesh else addresses, deadline_s)
+        route = Route.ONE_REDUCER if skips_mesh or unreachable is not None else Route.MESH
+        self._agree_on_route(Route.COORDINATOR if unreachable in first_only else route, deadline_s)
+        if unreachable is not None:  # that host has agreed on the route, so it was not merely dead
+            retry_time_s = time.monotonic() + _MESH_RETRY_INTERVAL_S
+            self._retry_time_s_by_host[self._topology.host_name(unreachable)] = retry_time_s
+
+    def _connect_to_lower_ranks(self, addresses: Mapping[int, tuple[str, int]], deadline_s: float) -> int | None:
+        """Connects to the lower ranks until one fails, and returns that rank."""
         for peer in sorted(addresses):
-            is_first = peer == min(addresses)
-            timeout_s = deadline_s - time.monotonic() if is_first else _MESH_TIMEOUT_S
+            timeout_s = deadline_s - time.monotonic() if peer == min(addresses) else _MESH_TIMEOUT_S
             try:
                 self._links[peer] = connect(self._link_settings, addresses[peer], timeout_s)
             except HostError:
-                return Route.COORDINATOR if is_first else Route.ONE_REDUCER
-        return Route.MESH
+                return peer
+        return None
 
     def _agree_on_route(self, own_route: Route, deadline_s: float) -> None:
         """Keeps the links of the best route that all hosts have. Raises HostError, TimeoutError, ValueError."""

@@ -77,6 +77,7 @@ class HostAggregator:
         # The end time and the duration of a failed connection attempt, without the wait for a host that started late.
         self.failed_attempt_end_s = 0.0
         self.failed_attempt_s = 0.0
+        self._retry_time_s_by_host = dict[str, float]()  # see ``PeerLinks``
         self._has_tried_to_join = False  # True once this worker has tried to join the all-reduce between hosts
         self._is_in_allreduce = False  # True if this worker's gradients are averaged between hosts
         self._dist_optimizers: list[RemoteOptimizer] = []  # optimizers whose gradients may be averaged before sending
@@ -131,6 +132,7 @@ class HostAggregator:
 
     def for_new_group(self, topology: Topology, settings: regrouping_rules.GroupSettings) -> HostAggregator:
         aggregator = HostAggregator(self.rank, topology, self._channel, self._proxy)
+        aggregator._retry_time_s_by_host = self._retry_time_s_by_host
         aggregator._codec = self._codec
         aggregator._allreduce_codec = codec_registry.make_codec(settings.codec)
         aggregator._is_balanced = settings.is_balanced
@@ -189,7 +191,7 @@ class HostAggregator:
 
     def _connect_peers(self) -> PeerLinks | None:
         try:
-            peers = PeerLinks(self.rank, self._topology, self._coordinator_link, self._pace)
+            peers = PeerLinks(self.rank, self._topology, self._coordinator_link, self._pace, self._retry_time_s_by_host)
         except (HostError, LinkEndedError):
             return None
         if not peers.wait_for_links():

@@ -19,7 +19,7 @@ from paceline.hosts.allreduce import peers
 from paceline.hosts.remote import host_aggregation, remote_fragments
 from paceline.paces import parse_pace
 from paceline.protocol.hosts import regrouping_rules
-from paceline.protocol.hosts.pace_choice import SIZE_RATIO_BY_CODEC
+from paceline.protocol.hosts.pace_choice import SIZE_RATIO_BY_CODEC, Route
 from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.host_traffic import run_remote_and_local
 from tests.support.jobs.host_traffic import seen as seen
@@ -320,6 +320,37 @@ def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(route, monkey
     for weights in run_on(PLACEMENTS["2+2+1"], body, pace="overlap:5"):
         torch.testing.assert_close(weights, torch.full_like(weights, 17 * 2))
     assert not cuts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("retry_interval_s", "is_tried_again"), [(600.0, False), (0.0, True)])
+def test_new_group_skips_mesh_that_has_recently_failed(retry_interval_s, is_tried_again, monkeypatch):
+    attempts, connect = [], peers.connect
+
+    def connect_or_fail(settings, address, timeout_s):
+        if timeout_s == peers._MESH_TIMEOUT_S:
+            attempts.append(settings.identity.rank)
+            if settings.identity.rank == 2:
+                raise HostError("no route to the host")
+        return connect(settings, address, timeout_s)
+
+    def body(run):
+        weights = nn.Parameter(torch.zeros(300))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        state = run.worker.runtime.state
+        for step in range(16):
+            weights.grad = torch.full_like(weights, -run.rank)
+            optimizer.step()
+            if (run.rank, step) == (0, 3):
+                state.groups[0].leave_allreduce(state.dist_optimizers[0])
+        assert (state.groups[0] is not state.groups.first, state.groups[0].route) == (True, Route.ONE_REDUCER)
+        run.barrier()
+        return weights.tolist()
+
+    monkeypatch.setattr(peers, "connect", connect_or_fail)
+    monkeypatch.setattr(peers, "_MESH_RETRY_INTERVAL_S", retry_interval_s)
+    assert run_on(("", "b", "c", "d"), body, pace="local:2") == [[16 * 1.5] * 300] * 4
+    assert (sorted(attempts) != [2, 3, 3]) == is_tried_again
 
 
 @pytest.mark.slow
