@@ -144,6 +144,13 @@ def test_join_without_codec_copies_exact_state(machines: Machines) -> None:
     assert first["matrix"] == find_source(machines, first)["matrix"]
 
 
+def test_join_reports_training_only_after_first_step(machines: Machines) -> None:
+    running, joined = start_and_join(machines, "int8")
+    joined.wait_for_output("this machine trains with 1 worker")
+    assert read_records(machines, "stepped-1")
+    finish_with_equal_weights(machines, running, joined)
+
+
 def test_death_of_joiner_while_exact_weights_travel_loses_no_sample(machines: Machines) -> None:
     machines.hosts[1].slow("4mbit")
     (machines.shared_directory / "kill-1").touch()

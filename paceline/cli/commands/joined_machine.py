@@ -62,7 +62,12 @@ class JoinedMachine:
         # The first console's progress line is overdue by now, and would show the run's very first step.
         self._console = self._create_console()
         next_share_s = time.monotonic() + _SHARE_INTERVAL_S
+        has_announced_training = False
         for _ in poll_run(self._directory, self._show_record):
+            if not has_announced_training and self._has_trained:
+                has_announced_training = True
+                workers = count_with_plural_noun(len(self._agent.member.ranks), "worker")
+                self._console.log(with_timestamp(f"this machine trains with {workers}"))
             if time.monotonic() > next_share_s:
                 next_share_s = time.monotonic() + _SHARE_INTERVAL_S
                 self._log_share()
@@ -92,7 +97,20 @@ class JoinedMachine:
                 yield
         finally:
             progress.clear()
-        log(with_timestamp(f"this machine trains with {count_with_plural_noun(len(member.ranks), 'worker')}"))
+
+    @property
+    def _has_trained(self) -> bool:
+        """True once this machine has taken a step. A worker that has joined may still wait for batches and weights."""
+        if self._agent.config.table.has_fixed_ranks:
+            return True  # such a machine counts as joining until its rank has stepped
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            return any(
+                each.share for each in self._read_info().machine_statuses if each.name == self._agent.member.name
+            )
+        return False
+
+    def _read_info(self) -> RunInfo:
+        return msgspec.json.decode((self._directory / "run.json").read_bytes(), type=RunInfo)
 
     @property
     def _has_events(self) -> bool:
@@ -137,7 +155,7 @@ class JoinedMachine:
 
     def _log_share(self) -> None:
         with suppress(FileNotFoundError, msgspec.DecodeError):
-            info = msgspec.json.decode((self._directory / "run.json").read_bytes(), type=RunInfo)
+            info = self._read_info()
             name = self._agent.config.member.name
             if self._agent.config.table.has_fixed_ranks:  # a rank's totals include those on its former machines
                 if fraction := sum(each.share for each in info.machine_statuses if each.name == name):

@@ -217,9 +217,11 @@ class RunReporter(RunRecorder):
     def show_worker_statuses(self, statuses: events.WorkerStatuses) -> None:
         """Shows the statuses, and periodically saves them with the workers' times. Shows nothing while the print queue
         is full, as after Ctrl-S in the terminal."""
+        trained = {machine.name for machine in self.run_info.machine_statuses if machine.share}
+        has_new_machine = any(machine.share and machine.name not in trained for machine in statuses.machines)
         self.run_info.machine_statuses = statuses.machines
         self.run_info.bottleneck = statuses.bottleneck
-        if time.monotonic() >= self._next_worker_times_s:
+        if has_new_machine or time.monotonic() >= self._next_worker_times_s:  # ``paceline join`` waits for this
             self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
             self._update_worker_times()
             self.write_run_info()
