@@ -6,18 +6,21 @@ standby also gets the scripts' variables and the newest checkpoint.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from statistics import median
 
 from paceline.config import Job
 from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import HostError, PacelineError, format_warning
-from paceline.network.files.file_protocol import encode_refusal
+from paceline.network.files.file_protocol import CHUNK_BYTES, encode_refusal
 from paceline.network.files.file_server import FileServer
 from paceline.network.files.range_reader import yielding_pause_s
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
@@ -35,17 +38,25 @@ _SEND_INTERVAL_S = 1.0
 # The fractions of time that may be spent on sending checkpoints and on sending script variables. The budgets are
 # separate, so that a large checkpoint does not delay the variables.
 _CHECKPOINT_TIME_FRACTION = 0.04
+_AUTOMATIC_CHECKPOINT_TIME_FRACTION = 0.025  # checking and storing a copy take some time on top of this
 _VARIABLES_TIME_FRACTION = 0.01
+_MIN_ATTEMPT_S = 1.0  # a transfer may always take this long, which also measures the link
 _WRITING_LOCK = threading.Lock()  # the receiver of an ended link may still use the staging directory
 
 
 class TransferThrottle:
-    """Spaces out transfers, so that they take the fraction ``time_fraction`` of the time."""
+    """Spaces out transfers, so that they take the fraction ``time_fraction`` of the time.
+
+    Until two transfers have shown their usual duration, the next one is due at once. A caller that can break it off
+    does so after ``attempt_limit_s``, and calls ``postpone``. So the first transfers keep to the fraction too.
+    """
 
     def __init__(self, time_fraction: float) -> None:
         self._max_transfer_time_fraction = time_fraction
         self.next_transfer_time_s = 0.0
         self._last_duration_s = 0.0
+        self._last_start_s = time.monotonic()
+        self._has_duration_estimate = False
 
     @property
     def is_due(self) -> bool:
@@ -55,6 +66,26 @@ class TransferThrottle:
         # Uses the faster of the last two transfers, so that one network outage does not cause a long pause.
         previous_s, self._last_duration_s = self._last_duration_s, stop_s - start_s
         self.next_transfer_time_s = start_s + min(previous_s, self._last_duration_s) / self._max_transfer_time_fraction
+        self._last_start_s = start_s
+        self._has_duration_estimate = previous_s > 0
+
+    def attempt_limit_s(self, start_s: float) -> float:
+        """Returns how long a transfer that begins at ``start_s`` may take."""
+        saved_s = (start_s - self._last_start_s) * self._max_transfer_time_fraction
+        return math.inf if self._has_duration_estimate else max(saved_s, _MIN_ATTEMPT_S)
+
+    def postpone(self, now_s: float, expected_s: float) -> None:
+        """Lets the next transfer wait until it may take ``expected_s``."""
+        self.next_transfer_time_s = now_s + expected_s / self._max_transfer_time_fraction
+        self._has_duration_estimate = True
+
+
+class _CopyPostponedError(Exception):
+    """A checkpoint's copy was broken off. ``expected_s``: for how long the whole copy would use the link."""
+
+    def __init__(self, expected_s: float) -> None:
+        super().__init__()
+        self.expected_s = expected_s
 
 
 class ReplicaSender(threading.Thread):
@@ -63,7 +94,8 @@ class ReplicaSender(threading.Thread):
     ``is_shared``: that machine shares the directory, and needs no files. ``is_standby()``: True if it also needs
     checkpoints and variables. ``get_samples_for_step(step)``: the number of samples trained on up to that step.
     ``warn(text)`` shows a warning about the machine, which is called ``host_name``.
-    With local steps, a checkpoint is sent with pauses, and not at all once the run has ended.
+    With local steps, a checkpoint is sent with pauses, and not at all once the run has ended. Since the standby
+    then has the last average in memory, even the first automatic checkpoint waits for its share of the time.
     """
 
     def __init__(
@@ -88,13 +120,15 @@ class ReplicaSender(threading.Thread):
         self._host_name = host_name
         self._has_warned_of_failure = False
         self._yields_link = job.pace.averages_parameters
+        self._may_postpone = self._yields_link and job.saves_by_itself and not (job.is_ddp_script or job.servers)
         self._lag = CopyLag(directory, f"the standby {host_name}") if job.is_ddp_script and not is_shared else None
         self.transfer_link = RunTransferLink(link)
         self._copied = CopiedVersions()
         # Name of the checkpoint that was sent last; "" if the run had none.
         self._last_sent_checkpoint_name: str | None = None
         self._standby_parts = set[str]()  # those of that checkpoint; they stay on their hosts
-        self._checkpoint_throttle = TransferThrottle(copy_time_fraction(job, _CHECKPOINT_TIME_FRACTION))
+        fraction = _AUTOMATIC_CHECKPOINT_TIME_FRACTION if job.saves_by_itself else _CHECKPOINT_TIME_FRACTION
+        self._checkpoint_throttle = TransferThrottle(copy_time_fraction(job, fraction))
         self._variables_throttle = TransferThrottle(_VARIABLES_TIME_FRACTION)
         self._finish_event = threading.Event()
         # True if another machine will continue the run. This thread then sends the last checkpoint, and no summary.
@@ -153,34 +187,49 @@ class ReplicaSender(threading.Thread):
             name, step = ("", 0) if latest is None else (latest.name, step_from_checkpoint_path(latest))
             if name == self._last_sent_checkpoint_name:
                 return
+            parts = self._standby_parts
+            limit_s = math.inf
             if latest is not None and not self._is_directory_shared:
-                previous, self._standby_parts = self._standby_parts, host_parts.part_names([latest])
-                host_parts.record_standby_parts(host_parts.parts_directory(latest), previous | self._standby_parts)
+                parts = host_parts.part_names([latest])
+                host_parts.record_standby_parts(host_parts.parts_directory(latest), parts | self._standby_parts)
                 selection.add_checkpoint(latest, with_parts=False)
-            idle_s = self._serve(selection, self._get_samples_for_step(step))
+                if self._may_postpone and not embedding_file_hashes(latest):  # the standby's memory has no rows
+                    limit_s = self._checkpoint_throttle.attempt_limit_s(start_s)
+            try:
+                idle_s = self._serve(selection, self._get_samples_for_step(step), limit_s)
+            except _CopyPostponedError as postponed:
+                self._checkpoint_throttle.postpone(time.monotonic(), postponed.expected_s)
+                return
             if selection.checkpoint_files:
                 self._checkpoint_throttle.record_transfer(start_s, time.monotonic() - idle_s)
+            self._standby_parts = parts
             self._last_sent_checkpoint_name = name
 
-    def _serve(self, selection: RunSelection, samples: int | None = None) -> float:
-        """Lets the peer fetch the files. Returns for how many of the seconds the link was free."""
+    def _serve(self, selection: RunSelection, samples: int | None = None, limit_s: float = math.inf) -> float:
+        """Lets the peer fetch the files. Returns for how many of the seconds the link was free. Raises
+        _CopyPostponedError once a checkpoint has used the link for ``limit_s``, unless the standby is to take over."""
         server = FileServer()
         if (listing := selection.offer(server, samples)) == RunListing():
             return 0.0
         is_yielding = self._yields_link and listing.step is not None
         paused_s = 0.0
+        busy_times_s = list[float]()  # for each answer, which has up to CHUNK_BYTES
+        is_postponed = False
 
         def answer(request: bytes) -> bytes:
-            return (
-                encode_refusal("the run has ended") if is_yielding and self._has_run_ended else server.answer(request)
-            )
+            nonlocal is_postponed
+            is_postponed |= limit_s < math.inf and sum(busy_times_s) > limit_s and not self.is_failing_over
+            if is_postponed or (is_yielding and self._has_run_ended):
+                return encode_refusal("the copy is postponed" if is_postponed else "the run has ended")
+            return server.answer(request)
 
         def pause(start_s: float) -> None:
             nonlocal paused_s
             self._warn_if_copy_lags()
-            if is_yielding and not (self.is_failing_over or self._has_run_ended):
+            if is_yielding and not (is_postponed or self.is_failing_over or self._has_run_ended):
                 self.link.flush()
-                pause_s = yielding_pause_s(time.monotonic() - start_s)
+                busy_times_s.append(time.monotonic() - start_s)
+                pause_s = yielding_pause_s(busy_times_s[-1])
                 paused_s += pause_s
                 self._finish_event.wait(pause_s)
 
@@ -189,6 +238,8 @@ class ReplicaSender(threading.Thread):
         except NodeLostError:
             raise
         except PacelineError as error:
+            if is_postponed:
+                raise _CopyPostponedError(median(busy_times_s) * listing.size_bytes / CHUNK_BYTES) from None
             if not (self._has_run_ended or self._has_warned_of_failure):
                 self._has_warned_of_failure = True
                 what = f"{self._host_name} cannot keep a copy of this run"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import random
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import partial
@@ -220,11 +221,8 @@ def test_run_files_are_copied_and_each_line_is_sent_once(tmp_path: Path) -> None
         assert [content.read(0, 99) for content in second.files.values()] == [b" and more", b"summary.json"]
 
 
-@pytest.mark.parametrize("pace", ["sync", "local:4"])
-def test_standby_reports_failure_once_and_gets_all_files_at_handover(tmp_path: Path, pace: str) -> None:
-    source, standby = run(LocalRunPaths(tmp_path, tmp_path / "train.py")), tmp_path / "standby"
-    standby.touch()
-    failures, saved = SimpleQueue[str](), list[int]()
+@contextmanager
+def sender_to_standby(source: Path, standby: Path, job: Job, saved: list[int], warn) -> Iterator[ReplicaSender]:
     receiver = ReplicaReceiver(ReplicaWriter(standby, standby / "incoming"), saved.append)
     with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, 1)) as nodes:
         settings = run_transfer.transfer_link_settings(1, "job", KEY, print)
@@ -232,17 +230,64 @@ def test_standby_reports_failure_once_and_gets_all_files_at_handover(tmp_path: P
         assert nodes.wait_until_connected(WAIT_S) == 0
         (link,) = nodes.connected_links()
         sender = ReplicaSender(
-            link.link,
-            source,
-            lambda: True,
-            lambda step: 10 * step,
-            failures.put,
-            job=Job(name="test", pace=parse_pace(pace)),
-            host_name="b",
-            is_shared=False,
+            link.link, source, lambda: True, lambda step: 10 * step, warn, job=job, host_name="b", is_shared=False
         )
         sender.transfer_link = link
         sender.start()
+        yield sender
+
+
+@pytest.mark.parametrize(
+    ("options", "is_postponed"),
+    [({}, True), ({"pace": parse_pace("sync")}, False), ({"checkpoint_every": "3s"}, False), ({"servers": 1}, False)],
+    ids=["automatic", "sync", "requested", "servers"],
+)
+def test_costly_copy_is_postponed_until_handover_only_if_standby_has_last_average(
+    tmp_path: Path, options: dict, is_postponed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, standby = run(LocalRunPaths(tmp_path, tmp_path / "train.py")), tmp_path / "standby"
+    standby.mkdir()
+    last = save_with_frozen_base(source, 2)
+    outcomes, saved, warnings = SimpleQueue[list[int]](), list[int](), list[str]()
+    monkeypatch.setattr(TransferThrottle, "attempt_limit_s", lambda *_: 0.0)  # as on a slow link
+    for name in ("postpone", "record_transfer"):
+        monkeypatch.setattr(TransferThrottle, name, lambda *_: outcomes.put([*saved]))
+    job = Job(name="test", **{"pace": parse_pace("overlap:4")} | options)
+    with sender_to_standby(source, standby, job, saved, warnings.append) as sender:
+        assert outcomes.get(timeout=WAIT_S) == ([] if is_postponed else [20])
+        sender.is_failing_over = True
+        sender.finish()
+        sender.join()
+    assert (saved, warnings) == ([20], [])
+    assert file_contents(CheckpointStore(standby).load().path) == file_contents(last)
+
+
+@pytest.mark.parametrize("copy_s", [0.1, 3.0, 30.0, 600.0])
+def test_postponed_copies_keep_to_fraction_from_start_and_still_happen(copy_s: float) -> None:
+    """A checkpoint is saved each minute."""
+    start_s = time.monotonic()
+    throttle = TransferThrottle(0.025)
+    now_s, busy_s, num_copies = start_s, 0.0, 0
+    while num_copies < 4:
+        now_s = max(now_s + 60, throttle.next_transfer_time_s)
+        attempt_s = min(copy_s, throttle.attempt_limit_s(now_s))
+        if attempt_s < copy_s:
+            throttle.postpone(now_s + attempt_s, copy_s)
+        else:
+            throttle.record_transfer(now_s, now_s + copy_s)
+            num_copies += 1
+        now_s += attempt_s
+        busy_s += attempt_s
+        assert busy_s <= 0.025 * (now_s - start_s) + 1e-6
+    assert now_s - start_s < 5 * (60 + copy_s / 0.025)
+
+
+@pytest.mark.parametrize("pace", ["sync", "local:4"])
+def test_standby_reports_failure_once_and_gets_all_files_at_handover(tmp_path: Path, pace: str) -> None:
+    source, standby = run(LocalRunPaths(tmp_path, tmp_path / "train.py")), tmp_path / "standby"
+    standby.touch()
+    failures, saved = SimpleQueue[str](), list[int]()
+    with sender_to_standby(source, standby, Job(name="test", pace=parse_pace(pace)), saved, failures.put) as sender:
         assert "Not a directory" in failures.get(timeout=WAIT_S)
         standby.unlink()
         last = save_with_frozen_base(source, 2)
