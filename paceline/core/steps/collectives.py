@@ -221,8 +221,10 @@ class Collectives:
             )
         flags = memoryview(memory)[: len(tensors)]
         differs = [local != other for local, other in zip(local_header.checksums, first.checksums, strict=True)]
-        for index, is_different in enumerate(differs if self.has_joined_run else ()):
-            if is_different:
+        # A restarted or added worker may ask for values too, unless it only repeats a call that the others have left.
+        is_call_open = self._run_state.finished_epochs(COLLECTIVES_LOADER_ID)[self._rank] == self.last_collective_id
+        for index, is_different in enumerate(differs):
+            if is_different and (self.has_joined_run or is_call_open):
                 flags[index] = 1
         self.barrier()  # wait until all workers have marked the tensors that they need
         requested = [index for index in range(len(tensors)) if flags[index]]

@@ -1,6 +1,8 @@
-"""DDP's initial broadcast of rank 0's weights is stored on disk for restarted ranks, and takes no shared memory."""
+"""DDP's initial broadcast of rank 0's weights reaches restarted ranks, and takes no shared memory."""
 
 from __future__ import annotations
+
+import re
 
 import pytest
 
@@ -27,6 +29,30 @@ for fd in pathlib.Path(f"/proc/{launcher}/fd").iterdir():
 print(sum(sizes.values()) / model.module.weight.nbytes)
 dist.barrier()
 """
+# Rank 1 starts again before it has built the model, as when it moves to a machine that joins a resumed run.
+RESTARTED_SCRIPT = """
+import os, signal, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+if dist.get_rank() == 1 and not os.path.exists("killed"):
+    open("killed", "w").close()
+    os.kill(os.getpid(), signal.SIGKILL)
+layer = torch.nn.Linear(4, 1)  # unseeded, so the ranks differ
+print(layer.weight.tolist())
+model = torch.nn.parallel.DistributedDataParallel(layer)
+print(layer.weight.tolist())
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+model(torch.ones(2, 4)).sum().backward()
+optimizer.step()
+"""
+
+
+@pytest.mark.slow
+def test_rank_restarted_before_broadcast_gets_weights_of_rank_0(runner: Runner) -> None:
+    ended = runner.run(RESTARTED_SCRIPT, "--workers", "2")
+    assert ended.code == 0, ended.err
+    (first, _), (own, received) = (re.findall(r"\[\[.*\]\]", ended.log(rank)) for rank in (0, 1))
+    assert own != received == first
 
 
 @pytest.mark.slow
