@@ -39,6 +39,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     only_host_id: str = ""
     host_name: str = ""  # the name of this process's machine, for errors
     transfer_file: str = ""  # where it reports what it receives, if anybody watches (``transfer_progress.py``)
+    is_invited: bool = False  # True if its machine has joined by invitation
 
     @property
     def process_index(self) -> int:

@@ -106,9 +106,9 @@ def main(
                 node_parts_directory(worker.job.run_dir, worker.directory.name, task.rank)
             )
         else:
-            before_failover.append(
-                worker.enable_local_checkpoint_parts(Path(task.run_directory) / PARTS_DIRECTORY).store_last_state
-            )
+            directory = Path(task.run_directory) / PARTS_DIRECTORY
+            parts = worker.enable_local_checkpoint_parts(directory, is_invited=task.is_invited)
+            before_failover.append(parts.store_last_state)
     shared_port = current_shared_port()
     is_remote = endpoint.host != (shared_port.advertised_host if shared_port else local_address_for_peer(endpoint.host))
     exit_handler = WorkerExitHandler(worker, None, WorkerHost(task.host_name, is_remote))

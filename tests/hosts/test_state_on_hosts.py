@@ -125,6 +125,39 @@ def test_stop_leaves_state_on_hosts_and_resume_is_bit_exact(machines, pace, step
     assert not [path for disk in machines.working_directories for path in disk.glob(f"runs/{name}/parts")]
 
 
+def test_invited_machines_send_state_at_stop_and_resume_is_bit_exact(machines):
+    options = "--pace", "overlap:4:1"
+    expected, _ = take_result(machines, start(machines, 16, *options))
+    shutil.rmtree(machines.disks[0] / "runs")
+    for path in machines.shared_directory.glob("steps-*"):
+        path.unlink()
+    (hold := machines.shared_directory / "hold-6").touch()
+    script = "train.py", f"at:{machines.shared_directory}", "16"
+    running = machines.paceline(0, "run", "--open", "--min-hosts", "3", *options, *script)
+    running.wait_for_output("1 of 3 machines")
+    joined = []
+    for machine in (1, 2):
+        (invitation := machines.shared_directory / "invitation").write_text(machines.paceline(0, "invite").end().out)
+        joined.append(machines.paceline(machine, "join", "--yes", "--invitation", str(invitation)))
+        running.wait_for_output(f"{machine + 1} of 3 machines")
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(6, 6)] for each in range(3)), "step 6")
+    for host in machines.hosts[1:]:
+        host.slow("6mbit")
+    running.signal(signal.SIGINT)
+    running.wait_for_output("stopping")
+    hold.unlink()
+    assert "stays on" not in running.end().err
+    assert (sorted(read_host_parts(checkpoints(machines)[-1])), absent_parts(checkpoints(machines)[-1])) == ([1, 2], {})
+    for machine in (1, 2):  # so that the state can come only from the first machine
+        machines.hosts[machine].slow("1gbit")
+        parts = [*machines.working_directories[machine].glob("runs/*/parts/part-*")]
+        assert parts
+        for part in parts:
+            part.unlink()
+    result, output = take_result(machines, machines.paceline(0, "resume"))
+    assert (result, "warning" in output, [each.end().code for each in joined]) == (expected, False, [0, 0]), output
+
+
 def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
     expected, _ = take_result(machines, start(machines, 16, "--pace", "overlap:4:1"))
     shutil.rmtree(machines.disks[0] / "runs")

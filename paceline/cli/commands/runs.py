@@ -18,12 +18,12 @@ from paceline.cli.terminal.console import format_batches_per_step_and_audit, for
 from paceline.cli.terminal.output import create_screen, print_error, print_json, print_table
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.core.checkpoint.host_parts import hosts_with_absent_parts
+from paceline.core.checkpoint.host_parts import absent_parts, hosts_with_absent_parts
 from paceline.errors import PacelineError, UsageError
 from paceline.events import MachineStatus, Notice, read_records
 from paceline.protocol.machine_speeds import describe_link, format_seconds
 from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs
-from paceline.starters.ssh.part_fetching import fetch_parts
+from paceline.starters.ssh.part_fetching import explain_parts_on_invited_hosts, fetch_parts
 from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
 
 STATUS_STYLES = {"done": "green", "failed": "red", "interrupted": "yellow", "lost": "red", "unreadable": "red"}
@@ -105,6 +105,7 @@ def fetch_run_parts(arguments: Sequence[str], flags: Flags) -> int:
         raise UsageError(f"run {run.name!r} has no checkpoint", fix="paceline runs list")
     lists = (text for text in (run.read_setting("hosts"), flags.get("hosts")) if isinstance(text, str))
     errors = fetch_parts(checkpoints[-1], [host for text in lists for host in parse_worker_hosts(text)], print)
+    errors += explain_parts_on_invited_hosts(checkpoints[-1])
     for error in errors:
         print_error(error, sys.stderr)
     if not errors:
@@ -114,10 +115,12 @@ def fetch_run_parts(arguments: Sequence[str], flags: Flags) -> int:
 
 def describe_state_on_hosts(directory: Path, engine: str) -> str:
     """Returns a sentence that names the other machines with state of the newest checkpoint; "" if there are none."""
-    if engine != "ssh" or not (hosts := hosts_with_absent_parts(CheckpointStore(directory).list_checkpoint_paths())):
+    paths = CheckpointStore(directory).list_checkpoint_paths() if engine == "ssh" else []
+    if not (hosts := hosts_with_absent_parts(paths)):
         return ""
-    fetch = f"paceline runs fetch {run_name_for_command_line(directory)}"
-    return f"The workers' own state stays on {', '.join(hosts)} (to copy it here: {fetch})."
+    can_fetch = not any(parts.is_invited for parts in absent_parts(paths[-1]).values())
+    fetch = f" (to copy it here: paceline runs fetch {run_name_for_command_line(directory)})" if can_fetch else ""
+    return f"The workers' own state stays on {', '.join(hosts)}{fetch}."
 
 
 def run_name_for_command_line(directory: Path) -> str:

@@ -35,16 +35,21 @@ _STANDBY_FILE = "standby"
 _RUN_ID_FILE = "run-id"
 
 
-class HostParts(msgspec.Struct, frozen=True):
-    """The parts of one worker. ``host``: its name in ``--hosts``. ``directory``: an absolute path there."""
+class HostParts(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The parts of one worker. ``host``: its name in the run. ``directory``: an absolute path there."""
 
     host: str
     directory: str
     names: tuple[PartName, ...]
+    is_invited: bool = False  # True if only the worker's own link reaches the host
 
     @property
     def display_host(self) -> str:
         return self.host or "its node"
+
+    @property
+    def is_reachable_by_ssh(self) -> bool:
+        return bool(self.host) and not self.is_invited
 
 
 def node_parts_directory(runs_directory: Path, run_name: str, rank: int) -> Path:

@@ -80,9 +80,10 @@ def missing_shards_error(step: int, rank: int, parts: HostParts) -> ConfigError:
 
 
 def missing_parts_warning(step: int, rank: int, parts: HostParts) -> str:
+    fix = "copy the state to the first machine before you give hosts back: paceline runs fetch"
     return format_warning(
         f"the checkpoint of step {step} lacks the state of worker {rank}, which was saved on {parts.display_host}",
         why=f"its files in {parts.directory} are gone, damaged or out of reach. The weights are complete, but this "
         "worker takes another's optimizer, and its changes since the last average are lost",
-        fix="copy the state to the first machine before you give hosts back: paceline runs fetch" if parts.host else "",
+        fix=fix if parts.is_reachable_by_ssh else "",
     )

@@ -11,10 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 
+import msgspec
+
 from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.process_context import ProcessContext
-from paceline.errors import HostError
+from paceline.errors import ConfigError, HostError
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.network.files.file_protocol import MAX_ANSWER_BYTES, FileEntry
 from paceline.network.files.part_download import download_part
@@ -61,13 +63,18 @@ class ProxyParts:
         return str(found) if found in names else ""
 
     def describe(self, names: Sequence[str], *, is_last: bool) -> host_parts.HostParts:
-        """``is_last``: the run stops or ends, so the worker uploads now. With SSH, it may skip a slow upload."""
+        """``is_last``: the run stops or ends, so the worker uploads now. Only a host of ``--hosts`` may skip a slow
+        upload at a stop."""
         self._newest_names = names
         self._last_names = names if is_last else ()
         may_stay = self._job.engine == "ssh" and not self._job.copy_to
         absent = [name for name in self._last_names if not host_parts.is_complete(self._directory / name)]
-        request = UploadParts(absent, _QUICK_UPLOAD_S if may_stay else math.inf)
-        return host_parts.HostParts(self._host, str(self._channel.call_worker(request).value), tuple(names))
+        request = UploadParts(absent, _QUICK_UPLOAD_S if may_stay else math.inf, bool(self._run_state.is_interrupted))
+        try:
+            directory, is_invited = msgspec.convert(self._channel.call_worker(request).value, tuple[str, bool])
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"worker {self._channel.rank} sent an invalid place of its parts: {error}") from None
+        return host_parts.HostParts(self._host, directory, tuple(names), is_invited)
 
     def gather_last_checkpoint(self) -> None:
         """Uploads the newest checkpoint's parts at the script's end, if it was a periodic checkpoint that is kept."""

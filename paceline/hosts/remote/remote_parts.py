@@ -49,8 +49,13 @@ _Answers = Iterator[tuple[bytes, int]]  # each with the number of the part's byt
 
 
 class WorkerParts:
-    def __init__(self, client: RpcClient, dist_optimizers: Sequence[RemoteOptimizer], directory: Path) -> None:
+    """``is_invited``: this host has joined by invitation, so the coordinator can fetch no part after the run."""
+
+    def __init__(
+        self, client: RpcClient, dist_optimizers: Sequence[RemoteOptimizer], directory: Path, *, is_invited: bool
+    ) -> None:
         self.directory = directory.absolute()
+        self.is_invited = is_invited
         self._job = client.job
         self._channel = client.channel
         self._rank = client.rank

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -137,8 +138,9 @@ class RemoteTrainingState:
             case remote_messages.FindPart() if self.parts is not None:
                 return self.parts.find(request.names, request.earlier_directories)
             case remote_messages.UploadParts() if self.parts is not None:
-                self.parts.upload_now(request.names, request.timeout_s)
-                return str(self.parts.directory)
+                must_upload = request.is_stop and self.parts.is_invited
+                self.parts.upload_now(request.names, math.inf if must_upload else request.timeout_s)
+                return [str(self.parts.directory), self.parts.is_invited]
             case remote_messages.ContinuePeriods():
                 periods = unpack(*self._client.channel.inbox.take_packed("periods", request.state))
                 if self.parts is not None:

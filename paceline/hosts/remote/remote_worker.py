@@ -47,10 +47,11 @@ class RemoteWorker:
             self._runtime.client, self._runtime.script_state, self._runtime.dist_optimizers, agent, files
         )
 
-    def enable_local_checkpoint_parts(self, directory: Path) -> WorkerParts:
+    def enable_local_checkpoint_parts(self, directory: Path, *, is_invited: bool = False) -> WorkerParts:
         """Makes this worker keep its large state in ``directory`` on its own host."""
-        self._runtime.state.parts = WorkerParts(self._runtime.client, self._runtime.dist_optimizers, directory)
-        return self._runtime.state.parts
+        runtime = self._runtime
+        runtime.state.parts = WorkerParts(runtime.client, runtime.dist_optimizers, directory, is_invited=is_invited)
+        return runtime.state.parts
 
     def log_output(self, data: bytes) -> None:
         """Sends the script's output to the worker's log on the coordinator's host. Any thread may call this."""

@@ -89,11 +89,13 @@ class FindPart(RemoteMessage, frozen=True, tag=103):
 
 
 class UploadParts(RemoteMessage, frozen=True, tag=104):
-    """Requests these parts, unless one takes longer than ``timeout_s``. Answer: WorkerResponse, with the directory in
-    which the host keeps its parts."""
+    """Requests these parts, unless one takes longer than ``timeout_s``. An invited host ignores that limit if
+    ``is_stop``. Answer: WorkerResponse, with the directory in which the host keeps its parts, and whether the host is
+    invited."""
 
     names: list[PartName]
     timeout_s: float
+    is_stop: bool = False
 
 
 class PartOffered(RemoteMessage, frozen=True, tag=120):

@@ -28,7 +28,8 @@ class LocalWorkers:
         job = decode_job(config.encoded_job)
         self._run_directory = os.path.abspath(config.run_directory)
         transfer_file = os.path.abspath(config.agent_directory / TRANSFER_FILE)
-        self._transfer_file = transfer_file if config.member.invitation_id else ""
+        self._is_invited = bool(config.member.invitation_id)
+        self._transfer_file = transfer_file if self._is_invited else ""
         self._files = config.file_snapshot.for_remote_hosts(job)
         self._keeps_last_average = job.pace.averages_parameters and not job.is_ddp_script
         modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
@@ -46,7 +47,7 @@ class LocalWorkers:
 
     def start(self, request: StartWorker) -> None:
         task = replace(request.task, file_snapshot=self._files, run_directory=self._run_directory)
-        task = replace(task, transfer_file=self._transfer_file)
+        task = replace(task, transfer_file=self._transfer_file, is_invited=self._is_invited)
         self.has_last_average |= task.is_standby and self._keeps_last_average
         process = self.standby_worker.start(task) if task.is_standby else self.starter.start(task)
         self.processes.add(task.process_index, request.attempt, process)

@@ -34,7 +34,10 @@ def fetch_parts_for_resume(
     num_server_hosts = job.server_hosts if job.servers_apart else 0
     host_by_rank = ssh_hosts.hosts_of_worker_processes(job.hosts or "", num_server_hosts) if is_same_job else []
     known_hosts = [host for text in (earlier_hosts, job.hosts) if text for host in ssh_hosts.parse_worker_hosts(text)]
-    for error in fetch_parts(checkpoint.path, known_hosts, log, host_by_rank):
+    # A worker that starts with the run looks for its parts on its host, and warns by itself if they are missing.
+    num_starting = max(job.workers, job.min_hosts or 1)
+    errors = fetch_parts(checkpoint.path, known_hosts, log, host_by_rank)
+    for error in [*errors, *explain_parts_on_invited_hosts(checkpoint.path, first_rank=num_starting)]:
         log(format_warning(error.what, why=error.why, fix=error.fix))
 
 
@@ -42,10 +45,11 @@ def fetch_parts(
     checkpoint: Path, known_hosts: Collection[str], log: Callable[[str], None], host_by_rank: Sequence[str] = ()
 ) -> list[HostError]:
     """Fetches the parts that this machine lacks, except of the workers that ``host_by_rank`` puts on the same host
-    again. Returns an error for each worker whose parts are gone. Contacts only ``known_hosts``."""
+    again. Returns an error for each worker whose parts are gone. Contacts only ``known_hosts``, and leaves out
+    invited hosts."""
     errors = []
     for rank, parts in sorted(host_parts.absent_parts(checkpoint, host_parts.is_intact).items()):
-        if parts.host not in host_by_rank[rank : rank + 1]:
+        if not parts.is_invited and parts.host not in host_by_rank[rank : rank + 1]:
             log(f"fetching the state of worker {rank} from {parts.display_host} ...")
             why = _fetch(rank, parts, checkpoint) if parts.host in known_hosts else "it is not in the run's --hosts"
             if why:
@@ -53,6 +57,22 @@ def fetch_parts(
                 fix = shlex.join(["paceline", "runs", "fetch", str(checkpoint.parent.parent), "--hosts", parts.host])
                 errors.append(HostError(what, why=why, fix=fix if parts.host else ""))
     return errors
+
+
+def explain_parts_on_invited_hosts(checkpoint: Path, *, first_rank: int = 0) -> list[HostError]:
+    """Returns an error for each worker from ``first_rank`` on whose parts only an invited host has."""
+    num_hosts = 1 + len({parts.host for parts in host_parts.read_host_parts(checkpoint).values()})
+    resume = shlex.join(["paceline", "resume", str(checkpoint.parent.parent), "--min-hosts", str(num_hosts)])
+    return [
+        HostError(
+            f"the state of worker {rank} is only on {parts.host}",
+            why="an invited machine sends its state when the run is stopped, but this run was not. A resume "
+            "that starts without that machine lacks its optimizer, and its changes since the last average",
+            fix=f"let it join again, and wait for it: {resume}",
+        )
+        for rank, parts in sorted(host_parts.absent_parts(checkpoint).items())
+        if parts.is_invited and rank >= first_rank
+    ]
 
 
 def _fetch(rank: int, parts: HostParts, checkpoint: Path) -> str:
