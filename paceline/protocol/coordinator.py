@@ -182,6 +182,8 @@ class Coordinator:
                 return effects if servers is None else [*effects, *self._server_scaler.scale(servers)]
             case messages.HostStatusChanged():
                 return self._on_host_change(event)
+            case messages.RemoteWorkerKilled(rank=rank, failure=failure) if rank in self._workers:
+                self._workers[rank].failure = self._workers[rank].failure or failure
             case messages.Interrupt() if not self._is_interrupt_requested:
                 self._is_interrupt_requested = True
                 self.was_interrupted = self.stop_reason == messages.INTERRUPTED or not all(

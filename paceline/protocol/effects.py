@@ -18,7 +18,12 @@ class MessageReceived(msgspec.Struct, frozen=True):
 # ProcessExited: a process has ended. ScaleRequest: the user wants a different number of workers or servers, and the
 # host has room for them. Interrupt: the user has pressed Ctrl-C; processes that die after that are not replaced.
 CoordinatorEvent = (
-    MessageReceived | messages.ProcessExited | messages.ScaleRequest | messages.Interrupt | messages.HostStatusChanged
+    MessageReceived
+    | messages.ProcessExited
+    | messages.ScaleRequest
+    | messages.Interrupt
+    | messages.HostStatusChanged
+    | messages.RemoteWorkerKilled
 )
 
 

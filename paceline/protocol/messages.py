@@ -245,6 +245,14 @@ class HostStatusChanged(Message, frozen=True, tag=60):
     reason: str = ""
 
 
+class RemoteWorkerKilled(Message, frozen=True, tag=75):
+    """Tells the launcher that a signal has ended a worker that an agent has started. The user reads ``failure`` when
+    the worker's proxy ends. The launcher answers with ScaleResponse."""
+
+    rank: NonNegativeInt
+    failure: ProcessFailed
+
+
 class Retune(Message, frozen=True, tag=67):
     """Tells the launcher to average every H * 2**doublings steps with ``codec``, from the next average on.
     ``starts_balancing``: also turn ``--balance`` on, for good."""

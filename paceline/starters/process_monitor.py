@@ -12,6 +12,8 @@ from collections import Counter
 
 from paceline.errors import HostError, PacelineError, ScriptError, WorkersLost
 from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_WAITING
+from paceline.protocol import messages
+from paceline.protocol.hosts.process_kill import ProcessKill
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.starter import ProcessEnded, ProcessId, Starter
 from paceline.system.system_calls import wait_readable
@@ -81,6 +83,9 @@ class ProcessMonitor(threading.Thread):
     def _on_process_ended(self, ended: ProcessEnded) -> PacelineError | None:
         process = ended.process
         why = f"exit code {ended.exit_code}; its last output: {ended.last_output}"
+        if ended.kill is not None:
+            why = f"it {ended.kill.description}; its last output: {ended.last_output}"
+            self._report_kill(ended, ended.kill)
         if process.stage and ended.exit_code < 0:
             return WorkersLost(f"{process} was lost", why=why)
         if process.stage and ended.exit_code > 0:
@@ -96,6 +101,15 @@ class ProcessMonitor(threading.Thread):
             self._retry_time_s_by_process[process] = time.monotonic() + _RETRY_DELAY_S
             return None
         return self._starter.on_start_failure(ended)
+
+    def _report_kill(self, ended: ProcessEnded, kill: ProcessKill) -> None:
+        """Tells the launcher of the signal, since a proxy sees only that its link has ended."""
+        process = ended.process
+        if process.role == "server" or process in self._awaited:
+            self._launcher.notify_user(f"{ended.display_name} {kill.description}")
+        elif not process.stage:  # not queued: a later report could be taken for the death of the replacement
+            failure = messages.ProcessFailed.from_error(kill.as_error(f"{ended.display_name} is lost: it"))
+            self._launcher.try_request(messages.RemoteWorkerKilled(process.rank, failure))
 
     def _start_due_retries(self) -> None:
         for process, retry_time_s in list(self._retry_time_s_by_process.items()):

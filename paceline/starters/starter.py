@@ -10,6 +10,7 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.errors import PacelineError
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.protocol.hosts.process_kill import ProcessKill
 from paceline.starters.launcher_client import LauncherClient
 
 
@@ -41,6 +42,7 @@ class ProcessEnded:
     exit_code: int
     last_output: str
     host_name: str = ""  # empty if unknown
+    kill: ProcessKill | None = None  # None unless the starter knows that a signal has ended the process
 
     @property
     def display_name(self) -> str:

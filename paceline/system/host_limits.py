@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -63,6 +64,15 @@ def raise_open_file_limit_if_near(fd: int) -> None:
 def page_cache_capacity_bytes() -> int:
     """Returns how much memory the kernel can use to cache this process's files, including what it caches already."""
     return _free_memory_bytes("inactive_file", "active_file")
+
+
+def count_oom_kills() -> int:
+    """Returns how many processes of this process's cgroup the kernel has killed for lack of memory; 0 if unknown."""
+    for cgroup in _cgroup_directories("memory"):
+        events = _read_or_empty(cgroup / "memory.events") or _read_or_empty(cgroup / "memory.oom_control")
+        if match := re.search(r"^oom_kill (\d+)$", events, re.MULTILINE):
+            return int(match[1])
+    return 0
 
 
 def _free_memory_bytes(*caches: str) -> int:

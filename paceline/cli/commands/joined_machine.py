@@ -19,6 +19,7 @@ from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.process.process_config import decode_job
 from paceline.errors import HostError
 from paceline.events import Notice, Record, RunInfo, Summary, read_records
+from paceline.protocol.coordinator import describe_exit_status, likely_exit_cause
 from paceline.protocol.hosts.member_table import MemberState
 from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
 from paceline.starters.invitations.joined_agent import JoinedAgent
@@ -145,6 +146,9 @@ class JoinedMachine:
 
     def _report_end(self) -> bool:
         agent = self._agent
+        if agent.exit_code is not None and agent.exit_code < 0:
+            what = f"the process that starts this machine's workers {describe_exit_status(agent.exit_code)}"
+            raise HostError(what, why=likely_exit_cause(agent.exit_code), fix="to return: paceline join")
         if agent.exit_code:
             raise _removal_error(agent.last_output, agent.table.leader.name)
         summary = next(read_records(self._directory / "summary.json", Summary), None)

@@ -420,6 +420,9 @@ class Launcher:
             return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
             return self._handle_host_change(request)
+        if isinstance(request, messages.RemoteWorkerKilled):
+            self._record_remote_kill(request)
+            return messages.ScaleResponse()
         if not isinstance(request, messages.ScaleRequest):
             return messages.ScaleResponse(
                 error_class="UsageError", what=f"a run does not answer {type(request).__name__}"
@@ -442,6 +445,14 @@ class Launcher:
             return messages.ScaleResponse.from_error(error)
         self._handle_message("launcher", 0, request)
         return response
+
+    def _record_remote_kill(self, kill: messages.RemoteWorkerKilled) -> None:
+        """Ignores the report if the worker's proxy has ended already."""
+        run_state = self._run_state
+        rank = kill.rank
+        if rank < run_state.rank_limit and run_state.num_deaths[rank] == run_state.deaths_at_connection[rank]:
+            self._dispatch_to_coordinator(kill)
+            run_state.is_kill_reported[rank] = 1
 
     def _handle_host_change(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
         job = self._job

@@ -179,6 +179,7 @@ class RunState(TrackedRunState):
     _kept_number_headers = _shared_array_field()
     _host_name_headers = _shared_array_field()
     deaths_at_connection = _shared_array_field()  # ``num_deaths`` when a worker last connected to this rank's proxy
+    is_kill_reported = _shared_array_field()  # 1: the launcher knows which signal has ended that worker
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
     answered_snapshot_steps = _shared_array_field()  # the last ``requested_snapshot_step`` that this rank has passed

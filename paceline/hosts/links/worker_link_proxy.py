@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import queue
 import signal
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
@@ -135,6 +136,8 @@ class WorkerConnection:
         self._run_state = context.run_state
         self._run_state.is_on_this_host[self.rank] = 0
         self._run_state.deaths_at_connection[self.rank] = self._run_state.num_deaths[self.rank]
+        self._run_state.is_kill_reported[self.rank] = 0
+        self._has_agent = context.job.engine == "ssh"
         self._launcher_channel = context.channel
         self._hang_timeout_s = context.job.hang_timeout
         self._has_forwarded_stop = False
@@ -231,6 +234,12 @@ class WorkerConnection:
                         raise self.kill_and_make_lost_error(
                             (self._disconnect_reason + reason).replace(str(self.link.peer), "it")
                         )
+
+    def wait_for_kill_report(self) -> None:
+        """Gives the agent that has started a dead worker a moment to tell the launcher how it has ended."""
+        deadline_s = time.monotonic() + (_KILL_TIMEOUT_S if self._has_agent else 0.0)
+        while not self._run_state.is_kill_reported[self.rank] and time.monotonic() < deadline_s:
+            time.sleep(_POLL_INTERVAL_S / 10)
 
     def kill_and_make_lost_error(self, reason: str) -> WorkersLost:
         """Returns the error for a lost worker. Kills the worker if it maps the coordinator's memory, so that it cannot

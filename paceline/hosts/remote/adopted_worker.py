@@ -95,6 +95,7 @@ def wait_for_adopted_worker_exit(sock: socket.socket, proxy_channel: WorkerConne
     if exit_status == _EXIT_FAILED:
         raise SystemExit(1)
     if exit_status != _EXIT_OK:
+        proxy_channel.wait_for_kill_report()
         raise proxy_channel.kill_and_make_lost_error("its process has ended")
 
 

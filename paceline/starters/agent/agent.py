@@ -333,7 +333,8 @@ class Agent:
 
     def _on_exit(self, exited: WorkerExited) -> None:
         if self._config.member.invitation_id and exited.exit_code:
-            sys.stderr.write(f"{exited.last_output}\n")  # for ``paceline join``
+            kill = f"worker {exited.rank} {exited.kill.description}\n" if exited.kill else ""
+            sys.stderr.write(f"{exited.last_output}\n{kill}")  # for ``paceline join``
         if self._coordinator is not None:
             self._coordinator.channel.send(exited)
         else:

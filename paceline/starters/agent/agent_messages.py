@@ -13,6 +13,7 @@ from paceline.config.forwarded_variables import EncodedVariables
 from paceline.protocol.hosts.cluster_membership import TableChange
 from paceline.protocol.hosts.leader_election import Term
 from paceline.protocol.hosts.member_table import MemberTable
+from paceline.protocol.hosts.process_kill import ProcessKill
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.system.socket_frames import receive_frame, send_frame
@@ -37,6 +38,13 @@ class WorkerExited(msgspec.Struct, frozen=True, tag=2):
     attempt: NonNegativeInt  # the ``attempt`` of the StartWorker message that started the process
     exit_code: int
     last_output: str  # the last output of the process
+    is_out_of_memory: bool = False  # True if the kernel has killed it for that reason
+
+    @property
+    def kill(self) -> ProcessKill | None:
+        """None unless a signal has ended the process."""
+        is_killed = HOST_UNREACHABLE_EXIT_CODE < self.exit_code < 0
+        return ProcessKill(self.exit_code, self.is_out_of_memory) if is_killed else None
 
 
 class VariablesShared(msgspec.Struct, frozen=True, tag=40):

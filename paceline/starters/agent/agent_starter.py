@@ -262,7 +262,9 @@ class AgentStarter:
                 self._due_time_s_by_process[process] = time.monotonic() + RESTART_DELAY_S
                 continue
             member = self._member_of(process)
-            yield ProcessEnded(process, exited.exit_code, exited.last_output, member.name if member else "")
+            yield ProcessEnded(
+                process, exited.exit_code, exited.last_output, member.name if member else "", exited.kill
+            )
             if process.role == "worker" and (exited.exit_code or not self._job.is_ddp_script):
                 self._ranks.on_failure(process.rank)
 
@@ -320,6 +322,8 @@ class AgentStarter:
         table = self._cluster.table
         output = ended.last_output or f"none; exit code {ended.exit_code}"
         error = never_connected_error(str(process), ended.host_name, output)
+        if ended.kill is not None:
+            error = ended.kill.as_error(f"{ended.display_name} cannot start: it")
         was_joining = process.role == "worker" and self._ranks.on_failure(process.rank)
         is_needed = process.role == "server" or self._job.is_ddp_script or ended.host_name == table.leader.name
         is_first_start = not table.coordinator_id[1] and process.rank < self._job.workers

@@ -109,8 +109,10 @@ class ClusterMonitor:
         return exits
 
     def record_restart_failure(self, exited: WorkerExited) -> None:
-        # Ignore a process that was killed or told to stop: its last output does not explain why a restart failed.
-        if exited.exit_code > 0 and exited.exit_code != STOPPED_EXIT_CODE:
+        if exited.kill is not None:
+            self.restart_failure_reason = f"its last process {exited.kill.description}"
+        # The last output of a process that was told to stop does not explain why a restart failed.
+        elif exited.exit_code > 0 and exited.exit_code != STOPPED_EXIT_CODE:
             self.restart_failure_reason = exited.last_output.rpartition("\n")[2]
 
     def close(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import threading
 import time
@@ -16,6 +17,7 @@ from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.agent.agent_forkserver import AgentForkserver, ForkedProcess
 from paceline.starters.agent.agent_messages import WorkerExited
 from paceline.starters.agent.worker_notices import CoordinatorLost, WorkerNotice
+from paceline.system.host_limits import count_oom_kills
 from paceline.system.socket_frames import send_frame
 from paceline.system.system_calls import wait_readable
 
@@ -49,7 +51,8 @@ class ProcessTracker:
     def add(self, rank: int, attempt: int, process: TrackedProcess) -> None:
         self.kill(rank)
         self._process_by_rank[rank] = process
-        threading.Thread(target=self._wait_and_report_exit, args=(rank, attempt, process), daemon=True).start()
+        arguments = rank, attempt, process, count_oom_kills()
+        threading.Thread(target=self._wait_and_report_exit, args=arguments, daemon=True).start()
 
     def kill(self, *ranks: int) -> None:
         for rank in ranks or tuple(self._process_by_rank):
@@ -61,7 +64,7 @@ class ProcessTracker:
         """Stops tracking the process of a rank without killing it; the process will end by itself."""
         self._process_by_rank.pop(rank, None)
 
-    def _wait_and_report_exit(self, rank: int, attempt: int, process: TrackedProcess) -> None:
+    def _wait_and_report_exit(self, rank: int, attempt: int, process: TrackedProcess, earlier_oom_kills: int) -> None:
         assert process.stdout is not None
         output_tail = b""
         with process.stdout:
@@ -70,7 +73,9 @@ class ProcessTracker:
         code = process.wait()
         if self._process_by_rank.get(rank) is process:
             del self._process_by_rank[rank]
-            self._on_exit(WorkerExited(rank, attempt, code, output_tail.decode(errors="replace").strip()))
+            is_out_of_memory = code == -signal.SIGKILL and count_oom_kills() > earlier_oom_kills
+            output = output_tail.decode(errors="replace").strip()
+            self._on_exit(WorkerExited(rank, attempt, code, output, is_out_of_memory))
 
 
 class WorkerStarter:

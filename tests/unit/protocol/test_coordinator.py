@@ -612,3 +612,12 @@ def test_leaving_server_may_exit_after_ctrl_c() -> None:
     coordinator = Coordinator(1, 2, restarts=1)
     effects(coordinator, wrap(0), messages.ScaleRequest(servers=1), messages.Interrupt(1))
     assert not aborts(coordinator.handle(died(1, 0, "server")))
+
+
+def test_reported_signal_explains_only_next_death() -> None:
+    killed, disconnected = (messages.ProcessFailed("WorkersLost", what) for what in ("killed", "disconnected"))
+    coordinator = Coordinator(2, 0, restarts=1)
+    death = MessageReceived("worker", 1, disconnected), died(1, 1)
+    notice, replacement = effects(coordinator, messages.RemoteWorkerKilled(1, killed), *death)
+    assert (notice.text, replacement) == ("killed; its place is kept", ReplaceProcess(1))
+    assert single_abort(effects(coordinator, *death)).failure.what == "disconnected"

@@ -103,3 +103,16 @@ def test_rlimit_data_reduces_available_memory() -> None:
         assert 2**43 < host_limits.ulimit_headroom_bytes() < 2**44
     finally:
         resource.setrlimit(resource.RLIMIT_DATA, before)
+
+
+@pytest.mark.parametrize(
+    ("groups", "path", "text", "expected"),
+    [
+        ("0::/job", "groups/job/memory.events", "oom 3\noom_kill 2\noom_group_kill 0", 2),
+        ("4:memory:/job", "groups/memory/job/memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 2", 2),
+        ("0::/", "groups/memory.stat", "anon 0", 0),
+    ],
+)
+def test_oom_kills_are_read_from_cgroup(fake_host: Path, groups: str, path: str, text: str, expected: int) -> None:
+    write(fake_host, {"proc/self/cgroup": groups, path: text})
+    assert host_limits.count_oom_kills() == expected
