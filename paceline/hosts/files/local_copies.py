@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 
-from paceline.core.process.machine_directories import find_roots, paceline_cache_directory
 from paceline.protocol.hosts.file_plan import FileStatus, is_within, iter_path_and_parents
 
 _DIRECTORY_MARK = "directory"
@@ -152,20 +151,6 @@ class LocalCopies:
         for directory in (os.path.dirname(self._directory), self._directory, f"{self._directory}/placed"):
             if not os.access(directory, os.F_OK):
                 os.makedirs(directory, 0o700, exist_ok=True)
-
-
-def find_writable_cache() -> str:
-    """Returns paceline's cache; or a private temporary directory, if the home is read-only."""
-    cache = paceline_cache_directory()
-    existing = next(filter(os.path.exists, iter_path_and_parents(cache)), "/")
-    if not os.access(f"{existing}/", os.W_OK):
-        with suppress(OSError):
-            fallback = f"{os.path.realpath(find_roots()['temporary'])}/.paceline-{os.getuid()}"
-            os.makedirs(fallback, 0o700, exist_ok=True)
-            status = os.lstat(fallback)
-            if status.st_uid == os.getuid() and not status.st_mode & 0o077:
-                return fallback
-    return cache
 
 
 def _stat_signature(status: os.stat_result) -> str:

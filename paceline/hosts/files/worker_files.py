@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from paceline.core.process import file_sharing, run_in_fork
+from paceline.core.process.machine_directories import find_writable_cache
 from paceline.core.process.user_traceback import is_user_file
 from paceline.errors import HostError
-from paceline.hosts.files.local_copies import LocalCopies, find_writable_cache
+from paceline.hosts.files.local_copies import LocalCopies
 from paceline.hosts.files.path_resolver import Access, PathResolver, ResolvedPath
 from paceline.hosts.files.save_publisher import SavePublisher
 from paceline.hosts.files.script_file_client import ScriptFileClient

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.machine_directories import paceline_cache_directory
+from paceline.core.process.machine_directories import find_writable_cache, list_cache_directories
 from paceline.errors import HostError, PacelineError
 from paceline.protocol.hosts.file_plan import is_within
 from paceline.protocol.hosts.member_table import FIRST_HOST, MachineReport
@@ -27,7 +27,7 @@ from paceline.starters.agent.agent import Agent
 from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
 from paceline.starters.agent.agent_requests import JoinTicket, fetch_config
-from paceline.starters.agent.project_copy import copy_project_if_needed
+from paceline.starters.agent.project_copy import Project, copy_project_if_needed
 from paceline.starters.agent.session_files import record_session
 from paceline.starters.agent.thread_counts import thread_limit
 from paceline.system.host_limits import usable_cores
@@ -35,6 +35,7 @@ from paceline.system.map_via_proc import host_id
 from paceline.system.prctl import die_with_parent, set_process_name
 
 AGENT_MODULE = __name__
+_CACHE_FIX = "on that machine, check df -h ~/.cache, or set XDG_CACHE_HOME to a directory that you can write to"
 
 
 def main(
@@ -68,7 +69,8 @@ def describe_machine(
 ) -> MachineReport:
     """Call it in the script's working directory. ``max_threads``: the first machine's limit."""
     command = [python_command[-1], "-P", "-m", "paceline"]
-    if is_within(python_command[-1], paceline_cache_directory()):  # a copy, whose command sets its library path
+    # A copy of Python has a command that sets its library path.
+    if any(is_within(python_command[-1], cache) for cache in list_cache_directories()):
         command = [os.path.join(os.path.dirname(python_command[-1]), "paceline")]
     return MachineReport(
         host_id(),
@@ -90,23 +92,25 @@ def set_up_machine(config: AgentConfig, ticket: JoinTicket) -> AgentConfig:
     try:
         paths = copy_project_if_needed(config.project)
     except OSError as error:
-        raise HostError(f"cannot store a copy of the script: {error}", fix="df -h ~/.cache") from None
+        raise HostError(f"cannot store a copy of the script: {error}", fix=_CACHE_FIX) from None
     os.environ["PWD"] = paths.translate(config.project.working_directory)
     os.chdir(os.environ["PWD"])
     args = tuple(paths.translate_argument(word, config.project) for word in first.args)
     machine = describe_machine(
         Script(Path(paths.translate(first.script)), args),
-        _create_run_directory(Path(paths.translate(first.run_directory)), ticket.member_id),
+        _create_run_directory(Path(paths.translate(first.run_directory)), ticket.member_id, config.project),
         ticket.python_command or (sys.executable,),
         first.max_threads,
     )
     return replace(config, member=replace(config.member, machine=machine, address=None, can_connect_to={}))
 
 
-def _create_run_directory(preferred: Path, member_id: int) -> Path:
-    for directory in (preferred.absolute(), Path.home() / "runs" / preferred.name):
+def _create_run_directory(preferred: Path, member_id: int, project: Project) -> Path:
+    in_cache = Path(find_writable_cache(), project.copy_name, "runs", preferred.name)  # if the home is read-only
+    for directory in (preferred.absolute(), Path.home() / "runs" / preferred.name, in_cache):
         with suppress(OSError):
             directory.mkdir(0o700, parents=True, exist_ok=True)  # other users must not read the copy of the run
             agent_directory(directory, member_id).mkdir(parents=True, exist_ok=True)
-            return directory
+            if os.access(agent_directory(directory, member_id), os.W_OK):
+                return directory
     raise HostError(f"cannot make a directory for this run in {preferred.parent}", fix="--run-dir DIR")

@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from paceline.core.process.machine_directories import find_writable_cache
 from paceline.network.files.file_fetching import ConfinedDirectory
 from paceline.network.files.file_protocol import check_name
 
@@ -53,11 +54,8 @@ def _read_list(path: str) -> list[str]:
 
 def create_private_cache() -> str:
     """Creates paceline's cache directory, makes it accessible to its owner only, and returns its path."""
-    # XDG Base Directory Specification 0.8: a relative path is ignored, and new directories get mode 0700.
-    cache = os.environ.get("XDG_CACHE_HOME", "")
-    cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
-    directory = os.path.join(cache, "paceline")
-    for path in (cache, directory):
+    directory = find_writable_cache()
+    for path in (os.path.dirname(directory), directory):  # XDG Base Directory Specification 0.8: both get mode 0700
         os.makedirs(path, 0o700, exist_ok=True)
     if os.stat(directory).st_mode & 0o077:
         os.chmod(directory, 0o700)

@@ -8,7 +8,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TypeVar
 
-from paceline.core.process.machine_directories import paceline_cache_directory
+from paceline.core.process.machine_directories import find_writable_cache
 from paceline.errors import ConfigError, HostError
 from paceline.network.connect import try_connect
 from paceline.network.job_key import JobKey, create_job_key_file, read_job_key
@@ -47,7 +47,7 @@ class JoinClient:
     def __init__(self, invitation: Invitation) -> None:
         self._invitation = invitation
         self._key = JobKey(invitation.secret)
-        self._key_path = Path(paceline_cache_directory(), ".keys", self._key.fingerprint)
+        self._key_path = Path(find_writable_cache(), ".keys", self._key.fingerprint)
         self._has_machine_key = self._key_path.exists()
         if self._has_machine_key:
             self._key = read_job_key(self._key_path)
@@ -65,7 +65,8 @@ class JoinClient:
         try:
             self._key_path.parent.mkdir(0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"cannot create {self._key_path.parent}: {error.strerror}") from None
+            fix = "set XDG_CACHE_HOME to a directory that you can write to"
+            raise ConfigError(f"cannot create {self._key_path.parent}: {error.strerror}", fix=fix) from None
         secret = self._request(AcceptInvitation(platform.node()), MachineKey).secret
         self._key = create_job_key_file(self._key_path, secret)
         self._has_machine_key = True

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.core.launcher.run_files import replace_file_atomically
+from paceline.core.process import machine_directories
 from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError
 from paceline.network.files import file_fetching, file_protocol, pipe_channel, range_reader
@@ -93,7 +94,13 @@ class FileSyncer:
     def sync_host(self, host: str) -> FileSyncReport:
         """Updates the copy on ``host``. Raises HostError, ConfigError."""
         command, program = build_remote_program(
-            file_protocol, range_reader, file_fetching, pipe_channel, cached_copy, file_sync_receiver
+            file_protocol,
+            range_reader,
+            file_fetching,
+            pipe_channel,
+            machine_directories,
+            cached_copy,
+            file_sync_receiver,
         )
         with (
             tempfile.TemporaryFile() as stderr_file,
@@ -126,6 +133,8 @@ class FileSyncer:
         channel.wait_for_greeting()
         report = msgspec.convert(self._serve_until_report(host, channel), FileSyncReport)
         check_cpu_and_glibc_compatible(host, report.machine, report.libc, self._python_environment.min_glibc_version)
+        if "/.paceline-" in report.root:
+            self._progress_display.has_temporary_copy = True
         while "progress" in (fields := self._serve_until_report(host, channel)):
             self._progress_display.update(host, *msgspec.convert(fields["progress"], tuple[int, int]))
         return report

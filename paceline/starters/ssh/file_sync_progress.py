@@ -24,6 +24,7 @@ class FileSyncProgress:
         self._lock = threading.Lock()
         self._is_terminal = sys.stderr.isatty()
         self._progress_by_host = dict[str, tuple[int, int]]()
+        self.has_temporary_copy = False  # True if a host's home is read-only
         self._sent_bytes = 0
         self._start_time_s = 0.0
         self._last_draw_time_s = 0.0
@@ -77,7 +78,8 @@ class FileSyncProgress:
         self.clear()
         if error is None and self._sent_bytes >= 1e6:
             elapsed = _format_minutes_seconds(time.monotonic() - self._start_time_s)
-            location = "~/.cache/paceline there, for the next run"
+            cache = "a temporary directory" if self.has_temporary_copy else "~/.cache/paceline"
+            location = f"{cache} there, for the next run"
             self._log(f"copied {_format_megabytes(self._sent_bytes)} MB to {hosts} in {elapsed}; kept in {location}")
 
 

@@ -28,7 +28,8 @@ def find_leftovers(copy_name: str, run_paths: list[str]) -> list[dict[str, Any]]
     files, and in ~/runs."""
     cache = os.environ.get("XDG_CACHE_HOME", "")
     cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
-    copy = os.path.join(cache, "paceline", copy_name)
+    temporary = os.path.realpath(os.environ.get("TMPDIR") or "/tmp")
+    caches = os.path.join(cache, "paceline"), os.path.join(temporary, f".paceline-{os.getuid()}")
     runs = {
         candidate: path
         for path in run_paths
@@ -36,8 +37,10 @@ def find_leftovers(copy_name: str, run_paths: list[str]) -> list[dict[str, Any]]
         if os.path.isdir(os.path.join(candidate, "hands"))
     }
     found = [inspect_directory(path, run) for path, run in runs.items()]
-    if any(os.path.isdir(os.path.join(copy, name)) for name in ("lists", "placed")):
-        found.append(inspect_directory(copy))
+    for copy in (os.path.join(each, copy_name) for each in caches):  # as in machine_directories.py
+        is_copy = any(os.path.isdir(os.path.join(copy, name)) for name in ("lists", "placed", "runs"))
+        if is_copy and (copy.startswith(caches[0]) or os.lstat(caches[1]).st_uid == os.getuid()):
+            found.append(inspect_directory(copy))
     return found
 
 

@@ -238,3 +238,19 @@ def test_failed_import_is_not_blamed_on_network() -> None:
         never_connected_error("worker 1", "node7", "ImportError: libgomp.so.1").fix
         == "install what is missing on node7"
     )
+
+
+@pytest.mark.parametrize("is_planted", [False, True])
+def test_unusable_home_is_replaced_only_by_private_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_planted: bool
+) -> None:
+    (tmp_path / "home").touch()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    fallback = tmp_path / f".paceline-{os.getuid()}"
+    if is_planted:
+        fallback.symlink_to(tmp_path)
+        with pytest.raises(FileExistsError):
+            create_private_cache()
+    else:
+        assert (create_private_cache(), fallback.stat().st_mode & 0o777) == (str(fallback), 0o700)
