@@ -57,6 +57,27 @@ def test_run_that_standby_has_finished_is_fetched(machines: Machines) -> None:
     assert status(machines) == "done"
 
 
+def test_woken_first_machine_fetches_finished_run_and_does_not_repeat_it(tmp_path: Path) -> None:
+    if why := unavailable_reason():
+        pytest.skip(why)
+    with start_machines(2, tmp_path) as machines:
+        machines.write("train.py", SAVING_SCRIPT)
+        running = machines.run()
+        end = machines.shared_directory / "end"
+        with machines.sleep(0):
+            machines.await_coordinator(1)
+            end.touch()
+            machines.wait(lambda: any(machines.working_directories[1].glob("runs/*/summary.json")), "the end")
+            end.unlink()  # so the first machine alone would never finish
+        ended = running.end()
+        assert (ended.code, "the run has finished on 10.77.0.2" in ended.out) == (0, True), ended.out + ended.err
+        (result,) = machines.shared_directory.glob("result-*")
+        assert (machines.disks[0] / "model.pt").read_text() == f"{json.loads(result.read_text())['epochs']} epochs"
+        machines.await_all_exited()
+        machines.hosts[0].unplug()
+        assert status(machines) == "done"
+
+
 def test_scale_without_worker_0_moves_run_back_without_losing_a_step(machines: Machines) -> None:
     machines.hosts[0].plug()
     machines.wait(lambda: status(machines) == "running", "an answer")

@@ -28,13 +28,14 @@ from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
 from paceline.starters.agent.agent_requests import JoinTicket, fetch_config
 from paceline.starters.agent.project_copy import Project, copy_project_if_needed
-from paceline.starters.agent.session_files import record_session
+from paceline.starters.agent.session_files import has_session_finished, record_session
 from paceline.starters.agent.thread_counts import thread_limit
 from paceline.system.host_limits import usable_cores
 from paceline.system.map_via_proc import host_id
 from paceline.system.prctl import die_with_parent, set_process_name
 
 AGENT_MODULE = __name__
+RUN_FINISHED_EXIT_CODE = 20  # other machines have finished the run while they could not reach the first one
 _CACHE_FIX = "on that machine, check df -h ~/.cache, or set XDG_CACHE_HOME to a directory that you can write to"
 
 
@@ -48,7 +49,7 @@ def main(
     start = msgspec.json.decode(sys.stdin.buffer.read(), type=AgentConfig | JoinTicket)
     with ExitStack() as exit_stack:
         try:
-            config = set_up_machine(fetch_config(start), start) if isinstance(start, JoinTicket) else start
+            config = _join_unless_finished(start) if isinstance(start, JoinTicket) else start
             if config.member.invitation_id:
                 die_with_parent(parent_pid)
             set_process_name("paceline:hand", [config.run_directory.name])
@@ -62,6 +63,14 @@ def main(
             sys.exit(f"error: {error}")
         agent.run()
     sys.exit(int(agent.was_removed and bool(config.member.invitation_id)))
+
+
+def _join_unless_finished(ticket: JoinTicket) -> AgentConfig:
+    """Exits if this machine has the finished run, which a coordinator that has missed the end would overwrite."""
+    config = fetch_config(ticket)
+    if config.member.machine and has_session_finished(config.run_directory, ticket.member_id, ticket.session_id):
+        sys.exit(RUN_FINISHED_EXIT_CODE)
+    return set_up_machine(config, ticket)
 
 
 def describe_machine(

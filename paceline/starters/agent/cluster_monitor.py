@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable
 from queue import SimpleQueue
 
+from msgspec.structs import replace
+
 from paceline.errors import HostError, PacelineError, WorkersLost
 from paceline.protocol import messages
 from paceline.protocol.hosts.cluster_membership import TableChange
@@ -95,7 +97,7 @@ class ClusterMonitor:
                 case None:
                     self._has_agent_ended = True
                     launcher.fail_run(_agent_ended_error())
-                case ClusterView() as view:
+                case ClusterView() as view if not self.view.step_down_reason:
                     self._apply_view(view, launcher)
                 case AgentNotice(text=text):
                     launcher.notify_user(text)
@@ -114,6 +116,10 @@ class ClusterMonitor:
         # The last output of a process that was told to stop does not explain why a restart failed.
         elif exited.exit_code > 0 and exited.exit_code != STOPPED_EXIT_CODE:
             self.restart_failure_reason = exited.last_output.rpartition("\n")[2]
+
+    def step_down(self, reason: str, launcher: LauncherClient) -> None:
+        """Ends this coordinator, since the result of another one counts."""
+        self._apply_view(replace(self.view, step_down_reason=reason), launcher)
 
     def close(self) -> None:
         """Ends the agents, unless another coordinator continues the run."""

@@ -5,6 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.events import Summary, read_records
+from paceline.run_lock import agent_directory
+
 _SESSION_FILE = "session"  # in each agent's directory: the session ID, which is new after each resume
 # File in an agent's directory, created when the agent first takes over in the current session.
 _TAKEOVER_FILE = "takeover"
@@ -24,6 +27,16 @@ def session_start_ns(directory: Path, session_id: str) -> int | None:
     with suppress(OSError, ValueError):
         return path.stat().st_mtime_ns if path.read_text() == session_id else None
     return None
+
+
+def has_session_finished(run_directory: Path, host: int, session_id: str) -> bool:
+    """True if this machine's copy of the run has finished since its agent joined this session."""
+    start_ns = session_start_ns(agent_directory(run_directory, host), session_id)
+    path = run_directory / "summary.json"
+    with suppress(OSError):
+        is_current = start_ns is not None and start_ns <= path.stat().st_mtime_ns
+        return is_current and any(summary.status == "done" for summary in read_records(path, Summary))
+    return False
 
 
 def record_takeover(directory: Path) -> None:

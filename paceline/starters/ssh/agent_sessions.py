@@ -15,7 +15,7 @@ from paceline.protocol.hosts.member_table import FIRST_HOST, Member, MemberTable
 from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_messages import WorkerExited
 from paceline.starters.agent.agent_requests import issue_ticket
-from paceline.starters.agent.agent_start import AGENT_MODULE
+from paceline.starters.agent.agent_start import AGENT_MODULE, RUN_FINISHED_EXIT_CODE
 from paceline.starters.agent.cluster_monitor import never_connected_error
 from paceline.starters.agent.rank_tracker import RESTART_DELAY_S
 from paceline.starters.agent.worker_processes import ProcessTracker
@@ -35,12 +35,15 @@ class AgentSessions:
         self._next_start_s_by_host = dict[int, float]()
         self._connected_hosts = set[int]()
         self.error_by_host = dict[int, PacelineError]()  # of the machines whose first agent has not started
+        self.finished_host: Member | None = None  # a machine on which the run has finished without this one
 
     def start_missing_agents(self, table: MemberTable, only: Collection[int] | None = None) -> None:
         while not self._exits.empty():
             exited = self._exits.get()
             self._next_start_s_by_host[exited.rank] = time.monotonic() + RESTART_DELAY_S
             member = table[exited.rank]
+            if member.machine is not None and exited.exit_code == RUN_FINISHED_EXIT_CODE:
+                self.finished_host = member
             if member.machine is None and not is_ssh_server_overloaded(exited.exit_code, exited.last_output):
                 self.error_by_host[member.id] = never_connected_error("paceline", member.name, exited.last_output)
         connected = {member.id for member in table.members if member.is_connected}

@@ -22,7 +22,7 @@ from paceline.config import NEVER, Job
 from paceline.config.forwarded_variables import encode_variables
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.launcher.recorder import create_run_directory
-from paceline.core.launcher.run_files import write_errors_as_host_error
+from paceline.core.launcher.run_files import replace_file_atomically, write_errors_as_host_error
 from paceline.core.launcher.run_local import python_hash_seed
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
@@ -35,7 +35,7 @@ from paceline.network.port_acceptor import listen_when_free
 from paceline.network.shared_port import split_host_and_port, use_shared_port
 from paceline.protocol.hosts.cluster_membership import RemoveMember
 from paceline.protocol.hosts.member_table import FIRST_HOST, MemberState, MemberTable, list_initial_members
-from paceline.run_lock import AGENTS_DIRECTORY, agent_directory
+from paceline.run_lock import AGENTS_DIRECTORY, COORDINATOR_FILE, agent_directory
 from paceline.starters.agent.agent_config import AgentConfig, has_embedding_servers
 from paceline.starters.agent.agent_coordinator import AgentCoordinator, CoordinatorSteppedDownError
 from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
@@ -203,6 +203,9 @@ class SshClusterRunner:
         def on_poll(table: MemberTable, launcher: LauncherClient) -> None:
             nonlocal saved_version
             sessions.start_missing_agents(table)
+            if sessions.finished_host is not None:
+                _yield_to_finished_run(config, sessions.finished_host.name, cluster, launcher)
+                return
             while sessions.error_by_host:
                 host, error = sessions.error_by_host.popitem()
                 if table[host].state is MemberState.ACTIVE:
@@ -316,6 +319,13 @@ class SshClusterRunner:
 
     def close(self) -> None:
         self._exit_stack.close()
+
+
+def _yield_to_finished_run(config: AgentConfig, host: str, cluster: ClusterMonitor, launcher: LauncherClient) -> None:
+    """Stops training here. Records ``host`` as the coordinator, so that the results are fetched as after a failover."""
+    with suppress(OSError):
+        replace_file_atomically(config.agent_directory / COORDINATOR_FILE, [host.encode()])
+    cluster.step_down(f"the run has finished on {host} while this machine was away", launcher)
 
 
 def _wait_for_agents(cluster: ClusterMonitor) -> None:
