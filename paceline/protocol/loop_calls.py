@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from paceline.protocol.messages import NonNegativeInt
+from paceline.protocol.parting_sums import PartingSum
 from paceline.protocol.run_position import ScheduleSize
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
@@ -98,11 +99,14 @@ class LoopCalls(LoopNotifications, Protocol):
         of its shard, since another worker has joined.
         """
 
-    def leave_within_epoch(self, loader: NonNegativeInt, has_stepped: bool, can_reread: bool) -> None:
+    def leave_within_epoch(
+        self, loader: NonNegativeInt, has_stepped: bool, can_reread: bool, sums: tuple[PartingSum, ...] = ()
+    ) -> None:
         """Called between two batches if the worker was asked to leave. Raises SystemExit, unless the other workers
         cannot take over its batches now.
 
         ``has_stepped``: the script has stepped on its last batch. ``can_reread``: the loader can be read again.
+        ``sums``: what the worker adds to the sums after this epoch, if it leaves now.
         """
 
     def begin_evaluation(

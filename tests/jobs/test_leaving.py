@@ -12,7 +12,9 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, IterableDataset
 
+from paceline.core.memory.channel import Channel
 from paceline.paces import parse_pace
+from paceline.protocol.messages import UserNotice
 from paceline.run.session import Run
 from tests.support.jobs.driver import local_runtime, run_job
 
@@ -138,3 +140,55 @@ def test_leaving_worker_finishes_shard_if_script_reads_ahead(hosts: tuple[str, .
     results = run_job(partial(train, read=read_ahead), workers=3, elsewhere=bool(hosts), hosts=hosts)
     assert len(results[LEAVING_RANK].samples) == SAMPLES // 3
     assert count_samples(results) == dict.fromkeys(range(SAMPLES), EPOCHS)
+
+
+def add_up(run: Run, counts_workers: bool) -> list[tuple] | None:
+    weight = nn.Parameter(torch.zeros(1))
+    optimizer, loader = run.wrap(optim.SGD([weight], lr=1.0), shuffled())
+    results = []
+    try:
+        for _ in range(EPOCHS):
+            total, seen, sizes = torch.zeros((), dtype=torch.float64), 0, []
+            for numbers in loader:
+                if run.rank >= 2 and len(sizes) == ASKED_AT_BATCH:
+                    local_runtime(run).context.run_state.leaving[run.rank] = 1
+                weight.sum().backward()
+                optimizer.step()
+                total += numbers.sum()
+                seen = seen + len(numbers)
+                sizes.append(len(numbers))
+            mean = run.mean(total.item() / seen, weight=seen)
+            samples, batches = run.sum(seen), run.sum(len(sizes))
+            total = run.sum(total)
+            results.append((mean, samples, batches, total.item()))
+            if counts_workers:
+                assert run.sum(1) == 2
+    except SystemExit:
+        return None
+    return results
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pace", "hosts", "counts_workers"),
+    [("sync", (), False), ("overlap:4", ("", "b", "c", "d"), True), ("async", (), True)],
+    ids=["sync", "remote", "async"],
+)
+def test_sums_keep_totals_of_leaving_workers_and_other_sums_get_note(
+    pace: str, hosts: tuple[str, ...], counts_workers: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    notes = []
+    send = Channel.send
+
+    def record(channel: Channel, message: Any, *rest: Any) -> None:
+        if isinstance(message, UserNotice) and "before leaving the run" in message.text:
+            notes.append(message.text)
+        send(channel, message, *rest)
+
+    monkeypatch.setattr(Channel, "send", record)
+    body = partial(add_up, counts_workers=counts_workers)
+    results = run_job(body, workers=4, pace=parse_pace(pace), assign="round_robin", elsewhere=bool(hosts), hosts=hosts)
+    total = sum(range(SAMPLES))
+    expected = [(pytest.approx(total / SAMPLES), SAMPLES, SAMPLES // BATCH_SIZE, total)] * EPOCHS
+    assert results == [expected, expected, None, None]
+    assert len(notes) == 2 * counts_workers, notes

@@ -27,6 +27,7 @@ from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.loader_progress import EpochShard, LoaderLoop, LoopOutcome, LoopPhase
 from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.parting_sums import KeptSum, PartingSum
 from paceline.protocol.position import TRAINING_LOOP, TrainingPosition
 from paceline.protocol.run_position import ScheduleSize
 from paceline.protocol.sharding import ShardAssignment
@@ -100,15 +101,18 @@ class EpochTracker:
         if self.batches.is_leaving and not self.loaders.num_wrapped:
             self._membership.leave_run()
 
-    def leave_within_epoch(self, loader: int, has_stepped: bool, can_reread: bool) -> None:
+    def leave_within_epoch(
+        self, loader: int, has_stepped: bool, can_reread: bool, sums: tuple[PartingSum, ...] = ()
+    ) -> None:
         if not self.batches.is_leaving:
             return
+        kept = [KeptSum(self._context.rank, self.num_training_epochs, each) for each in sums]
         if self.batches.batches_per_step_loader is not None or (
             self._components.leases and not any(map(self.streams.is_read_by_shard, self._unfinished_loaders()))
         ):
-            self._membership.leave_run()
+            self._membership.leave_run(kept)
         elif has_stepped and loader == self.loaders.training_loader:
-            self._membership.leave_shard(loader, can_reread=can_reread)
+            self._membership.leave_shard(loader, kept, can_reread=can_reread)
 
     def _unfinished_loaders(self) -> list[int]:
         return [loader for loader, record in enumerate(self.loaders.wrapped) if record.shard.is_unfinished]

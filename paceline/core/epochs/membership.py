@@ -6,7 +6,7 @@ schedulers and settings of another worker's script (``state_restorer.py``). See 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
@@ -17,6 +17,7 @@ from paceline.core.exchange.periods.open_periods import has_open_period, make_em
 from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.steps.termination import WorkerExit
 from paceline.protocol import messages
+from paceline.protocol.parting_sums import KeptSum
 from paceline.protocol.sync_steps import ALIVE, AWAITS_LEFTOVER_STEP, EXITED, Waiting, is_at_barrier
 
 
@@ -213,7 +214,7 @@ class Membership:
 
     # --- leaving ---
 
-    def leave_shard(self, loader: int, *, can_reread: bool) -> None:
+    def leave_shard(self, loader: int, sums: Sequence[KeptSum], *, can_reread: bool) -> None:
         """Leaves the run as ``leave_run`` does, if the others can take over the rest of this worker's shard. Call it
         after a step on a batch of ``loader``. ``can_reread``: the loader can be read again."""
         run_state = self._run_state
@@ -237,16 +238,16 @@ class Membership:
                 for w in range(run_state.rank_limit)
             )
         if has_successor:
-            self.leave_run()
+            self.leave_run(sums)
 
     def _is_staying(self, worker: int) -> bool:
         run_state = self._run_state
         is_absent = run_state.worker_state[worker] == EXITED or run_state.permanently_lost[worker]
         return not (is_absent or run_state.leaving[worker])
 
-    def leave_run(self) -> None:
+    def leave_run(self, sums: Sequence[KeptSum] = ()) -> None:
         """Makes this worker leave the run, as ``paceline scale`` has asked. Raises WorkerExit if other workers remain;
-        otherwise this worker keeps running. Call it between two steps."""
+        otherwise this worker keeps running. Call it between two steps. ``sums``: what it adds to later sums."""
         if not self._fast_forward.has_joined or not any(map(self._is_staying, range(self._run_state.rank_limit))):
             return
         self._components.local_step_flusher.flush_local_steps()
@@ -256,7 +257,11 @@ class Membership:
         self._components.termination.mark_left_run()
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.prepare_to_leave()
+        buffer = self._components.collectives.open_reduce_buffer() if sums else None
         with self._context.lock:
+            if buffer is not None:
+                buffer.write_kept_sums([*buffer.read_kept_sums(), *sums])
+            self._run_state.has_left_with_totals[self._rank] = int(self._progress.num_batches_read > 0)
             self._components.reconciler.release_own_shard(self._rank)
             self._components.reconciler.remove_worker(self._rank, include_read=True)
             self._progress.record_own_step()

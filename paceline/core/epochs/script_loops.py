@@ -37,6 +37,7 @@ from paceline.core.restart.variable_restorer import VariableRestorer
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.steps.sample_weights import gradient_versions
 from paceline.protocol.loader_progress import UNSYNCED_EPOCH_BASE
+from paceline.protocol.parting_sums import PartingSum
 from paceline.protocol.reading_patterns import SecondLoaderPosition
 from paceline.protocol.script_loaders import (
     BatchRetryBuffer,
@@ -135,6 +136,7 @@ class ScriptLoopTracker:
         self._listener = listener
         self.loaders = ScriptLoaders()
         self.models: list[nn.Module] = []
+        self.compute_parting_sums: Callable[[], list[PartingSum]] = list  # called if the worker leaves within an epoch
         self.script_variables = VariableHooks()  # until ``start_restart_support``
         self.kept_numbers = KeptNumbers(
             runtime.script_state.kept_values,
@@ -407,7 +409,8 @@ class ScriptLoopTracker:
         # A call of its own: a proxy gets the notification above only after later local steps.
         if self._loop_state.is_leaving:
             has_stepped = self._has_stepped_on_last_batch and self._replay_state is ReplayState.OFF
-            self.loop_calls.leave_within_epoch(loader, has_stepped, can_reread)
+            sums = self.compute_parting_sums() if has_stepped and self._is_main_loop(loader) else []
+            self.loop_calls.leave_within_epoch(loader, has_stepped, can_reread, tuple(sums))
 
     def _is_main_loop(self, loader: int) -> bool:
         record = self.loaders[loader]

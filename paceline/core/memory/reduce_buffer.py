@@ -1,10 +1,12 @@
 """The shared memory of ``run.sum`` and ``run.mean``.
 
-    words     the number of finished sums; 1 + the initial size of the file in which the run saves all results
+    words     the number of finished sums; 1 + the initial size of the file in which the run saves all results;
+              the current version of the kept values, and its size
     workers   for each worker: 16 words about its last call
     texts     for each worker: its last call as text, for error messages
     slots     for each worker: the numbers that it adds
     totals    the last two results, each with the size of the file and the number of each worker's last finished call
+    kept      two versions of the values that workers have left behind (``protocol/parting_sums.py``)
 
 A worker writes its numbers, increments its call count, and waits. The worker that completes the sum overwrites the
 older of the two results, then increments the number of finished sums. The next sum cannot be completed before all
@@ -13,17 +15,22 @@ workers in this sum have read the result.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from paceline.core.memory.atomics import atomic_view
+from paceline.protocol.parting_sums import KeptSum
 from paceline.protocol.reduce_participants import ReduceCall
 from paceline.system.segment import MappedMemory, round_up_to_page
 
 MAX_REDUCE_BYTES = 1 << 16  # maximum size of the values that a worker can sum in one call
 _TEXT_BYTES = 256
+_KEPT_BYTES = 1 << 16
+_KEPT_SLACK_BYTES = 8  # for each kept value, since the number of its sum grows
 _WORDS_PER_CALL = 16  # number of 64-bit words that describe each worker's last call
 _NUM_CALLS, _CALL_SITE, _EPOCH, _IS_TRAINING, _NUM_INTEGERS, _NUM_FLOATS, _TEXT_LENGTH = range(7)
 
@@ -92,6 +99,8 @@ class ReduceBuffer:
         self._result_buffers = [
             (words[start // 8 :][: 1 + workers], data[start + 8 * (1 + workers) :]) for start in starts
         ]
+        kept = totals + 2 * _result_buffer_bytes(workers)
+        self._kept_buffers = [data[kept + version * _KEPT_BYTES :][:_KEPT_BYTES] for version in range(2)]
 
     @property
     def num_completed_reductions(self) -> int:
@@ -143,6 +152,20 @@ class ReduceBuffer:
     def read_input(self, worker: int) -> ReduceValues:
         return self._read_values(self._input_buffers[worker], worker)
 
+    # --- values of workers that have left; call these methods under the run's lock ---
+
+    def read_kept_sums(self) -> list[KeptSum]:
+        size, version = divmod(self._header[2], 2)
+        return msgspec.msgpack.decode(self._kept_buffers[version][:size], type=list[KeptSum]) if size else []
+
+    def write_kept_sums(self, kept: Sequence[KeptSum]) -> None:
+        """Keeps the earlier values if these do not fit, or if this process dies meanwhile."""
+        data = msgspec.msgpack.encode(kept)
+        version = 1 - self._header[2] % 2
+        if len(data) + _KEPT_SLACK_BYTES * sum(not each.reduction for each in kept) <= _KEPT_BYTES:
+            self._kept_buffers[version][: len(data)] = data
+            self._header[2] = 2 * len(data) + version
+
     # --- totals ---
 
     def publish_result(self, members: tuple[int, ...], total: ReduceValues, file_size: int) -> None:
@@ -166,7 +189,7 @@ class ReduceBuffer:
 
 
 def size_bytes(workers: int) -> int:
-    return _region_offsets(workers)[1] + 2 * _result_buffer_bytes(workers)
+    return _region_offsets(workers)[1] + 2 * _result_buffer_bytes(workers) + 2 * _KEPT_BYTES
 
 
 def per_worker_regions(workers: int) -> tuple[tuple[int, int, int], ...]:

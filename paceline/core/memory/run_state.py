@@ -150,6 +150,8 @@ class RunState(TrackedRunState):
     worker_state = _shared_array_field()
     num_deaths = _shared_array_field()
     permanently_lost = _shared_array_field()
+    # 1: a worker of this rank has read batches and left, and the user may have to learn that sums lack its values.
+    has_left_with_totals = _shared_array_field()
     leaving = _shared_array_field()
     joining = _journaled_array_field()
     reconciled_deaths = _journaled_array_field()

@@ -18,8 +18,10 @@ from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
 from paceline.core.exchange.async_synchronizer import LogEntryCallback
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.optimizer_spec import check_spec_matches
+from paceline.core.memory import reduce_buffer
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.optimizer_memory import OptimizerMemory, lazily_reserved_regions, size_bytes
+from paceline.core.memory.reduce_buffer import ReduceBuffer
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunAbortedError
 from paceline.core.memory.worker_slot import vector_views
 from paceline.core.params.flat_layout import FlatLayout, build_layout, checksum, describe_mismatch, is_remote
@@ -132,11 +134,14 @@ class Collectives:
             os.close(descriptor)
         return memory, message.spec
 
-    def request_reduce_memory(self, size: int, per_worker_regions: tuple[tuple[int, int, int], ...]) -> Any:
+    def open_reduce_buffer(self) -> ReduceBuffer:
         """Returns the shared memory of ``run.sum``. Does not wait for other workers."""
+        workers = self._run_state.max_workers
         if self._reduce_memory is None:
-            self._reduce_memory = self.request_memory(messages.REDUCE_COLLECTIVE_ID, "sums", size, per_worker_regions)
-        return self._reduce_memory
+            size = reduce_buffer.size_bytes(workers)
+            regions = reduce_buffer.per_worker_regions(workers)
+            self._reduce_memory = self.request_memory(messages.REDUCE_COLLECTIVE_ID, "sums", size, regions)
+        return ReduceBuffer(self._reduce_memory, workers)
 
     def request_memory(self, segment_id: int, kind: str, size: int, regions: tuple[tuple[int, int, int], ...]) -> Any:
         """Maps the shared memory with an ID of at least REDUCE_COLLECTIVE_ID. Does not wait for other workers."""

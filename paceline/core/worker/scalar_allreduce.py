@@ -12,14 +12,14 @@ from dataclasses import dataclass, replace
 
 from paceline.core.epochs.epoch_tracker import EpochTracker
 from paceline.core.epochs.worker_components import WorkerComponents
-from paceline.core.memory import reduce_buffer
-from paceline.core.memory.reduce_buffer import MAX_REDUCE_BYTES, ReduceBuffer, ReduceValues
+from paceline.core.memory.reduce_buffer import MAX_REDUCE_BYTES, ReduceValues
 from paceline.core.restart.reduce_history import ReduceHistory
 from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol import messages
 from paceline.protocol.evaluation_shards import EvaluationPhase
+from paceline.protocol.parting_sums import PartingSum, assign_kept_sums
 from paceline.protocol.reduce_participants import ReduceCall, ReduceMismatch, find_participants
 from paceline.protocol.sync_steps import EXITED, Waiting
 
@@ -68,12 +68,8 @@ class ScalarReducer:
         self._rank = context.rank
         self._evaluations = self._epoch_tracker.evaluations
         self._evaluation_table = context.run_state.evaluation_table
-        max_workers = self._run_state.max_workers
         deaths = self._run_state.num_deaths[self._rank]
-        memory = components.collectives.request_reduce_memory(
-            reduce_buffer.size_bytes(max_workers), reduce_buffer.per_worker_regions(max_workers)
-        )
-        self._memory = ReduceBuffer(memory, max_workers)
+        self._memory = components.collectives.open_reduce_buffer()
         self._result_history = ReduceHistory(context.directory)
         with self._lock:
             self._memory.record_initial_file_size(self._result_history.size_bytes)
@@ -198,6 +194,8 @@ class ScalarReducer:
         total = memory.read_input(participants[0])
         for worker in participants[1:]:
             total += memory.read_input(worker)
+        if not call.is_training and not memory.call_description(self._rank).startswith("run.broadcast"):
+            total = self._add_values_of_departed_workers(call, total)
         end = memory.results_file_size
         step = self._components.progress.step_number
         # After the end of training, save the sum with the next step's number, so that a resumed run computes it again.
@@ -217,6 +215,30 @@ class ScalarReducer:
         memory.publish_result(participants, total, end)
         if not call.is_training:
             self._report_lost_workers(participants)
+
+    def _add_values_of_departed_workers(self, call: ReduceCall, total: ReduceValues) -> ReduceValues:
+        """Adds the values that workers have left behind for this call. Tells the user once of each worker that has left
+        none."""
+        memory = self._memory
+        reduction = memory.num_completed_reductions + 1
+        own = PartingSum(memory.call_description(self._rank), total.integers.tobytes(), total.floats.tobytes())
+        earlier = memory.read_kept_sums()
+        kept = assign_kept_sums(earlier, own, call.epoch, reduction)
+        if kept != earlier:
+            memory.write_kept_sums(kept)
+        included = [each for each in kept if each.reduction == reduction]
+        for each in included:
+            data = each.values.integers + each.values.floats
+            total += ReduceValues.from_bytes(data, len(total.integers), len(total.floats))
+        # The sums of an earlier epoch have included these workers' values, so nothing is missing now.
+        settled_ranks = {each.rank for each in earlier if each.reduction} - {each.rank for each in kept}
+        for rank in set(range(self._run_state.rank_limit)) - {each.rank for each in included}:
+            if self._run_state.has_left_with_totals[rank]:
+                self._run_state.has_left_with_totals[rank] = 0
+                if rank not in settled_ranks:
+                    text = f"note: {own.call} lacks what worker {rank} may have collected for it before leaving the run"
+                    self._components.context.channel.send(messages.UserNotice(text, "note"))
+        return total
 
     def _report_lost_workers(self, participants: tuple[int, ...]) -> None:
         for worker in set(range(self._run_state.rank_limit)).difference(participants, self._reported_lost_workers):

@@ -54,11 +54,7 @@ class StopBarrier:
 
     @cached_property
     def sums(self) -> reduce_buffer.ReduceBuffer:
-        workers = self._run_state.max_workers
-        memory = self._components.collectives.request_reduce_memory(
-            reduce_buffer.size_bytes(workers), reduce_buffer.per_worker_regions(workers)
-        )
-        return reduce_buffer.ReduceBuffer(memory, workers)
+        return self._components.collectives.open_reduce_buffer()
 
     @property
     def _peers(self) -> list[int]:
