@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 
 import pytest
 
@@ -29,30 +30,43 @@ for fd in pathlib.Path(f"/proc/{launcher}/fd").iterdir():
 print(sum(sizes.values()) / model.module.weight.nbytes)
 dist.barrier()
 """
-# Rank 1 starts again before it has built the model, as when it moves to a machine that joins a resumed run.
+# In the resumed run, rank 1 starts again before it has built the model, as when it moves to a machine that joins.
 RESTARTED_SCRIPT = """
-import os, signal, torch, torch.distributed as dist
+import os, signal, time, torch, torch.distributed as dist
 
 dist.init_process_group("gloo")
-if dist.get_rank() == 1 and not os.path.exists("killed"):
-    open("killed", "w").close()
+is_resumed = "IS_RESUMED" in os.environ
+if dist.get_rank() == 1 and is_resumed and not os.path.lexists("killed"):
+    os.symlink(".", "killed")  # a replay would hide a new file
     os.kill(os.getpid(), signal.SIGKILL)
 layer = torch.nn.Linear(4, 1)  # unseeded, so the ranks differ
-print(layer.weight.tolist())
 model = torch.nn.parallel.DistributedDataParallel(layer)
-print(layer.weight.tolist())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-model(torch.ones(2, 4)).sum().backward()
-optimizer.step()
+for step in range(20):
+    optimizer.zero_grad()
+    model(torch.ones(2, 4)).square().sum().backward()
+    optimizer.step()
+    if step == 3 and not is_resumed:
+        print("it trains", flush=True)
+        while not os.path.exists("stopping"):
+            time.sleep(0.01)
+print("weights", layer.weight.tolist())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_rank_restarted_before_broadcast_gets_weights_of_rank_0(runner: Runner) -> None:
-    ended = runner.run(RESTARTED_SCRIPT, "--workers", "2")
-    assert ended.code == 0, ended.err
-    (first, _), (own, received) = (re.findall(r"\[\[.*\]\]", ended.log(rank)) for rank in (0, 1))
-    assert own != received == first
+    running = runner.start_run(RESTARTED_SCRIPT, "--workers", "2")
+    running.wait_for_output("it trains")
+    running.signal(signal.SIGINT)
+    running.wait_for_output("stopping")
+    (runner.cwd / "stopping").touch()
+    assert running.end().code == 130
+    ended = runner.start("-m", "paceline", "resume", IS_RESUMED="1").end()
+    assert (ended.code, (runner.cwd / "killed").exists()) == (0, True), ended.err
+    assert "other values" not in ended.out + ended.err
+    first, second = (re.findall("weights .*", ended.log(rank))[-1] for rank in (0, 1))
+    assert first == second
 
 
 @pytest.mark.slow
