@@ -32,7 +32,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
     file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
     run_directory: str = ""  # the run's directory on this process's machine; empty if that machine has none
-    # For each rank, the host that a torchrun script is told it runs on. It does not change when the rank moves. If
+    # For each rank, the host that a torchrun script is told it runs on (``protocol/hosts/local_ranks.py``). If
     # empty, each rank counts as a separate host.
     script_host_by_rank: tuple[str, ...] = ()
     # The ID of the coordinator's host if all workers are there, so that they need not compare their inputs.

@@ -332,3 +332,25 @@ def test_ranks_of_unchanged_script_move_to_joined_machine_and_back(start: Start,
         f"worker 1 moves from host1 to {FIRST}",
     ]
     assert '"died"' not in machines.events(0)
+    places = map(json.loads, (machines.shared_directory / "ranks").read_text().splitlines())
+    assert [place[1:] for place in places if place[0] == "1"] == [["1", "2", "0"], ["0", "1", "1"], ["1", "2", "0"]]
+
+
+@pytest.mark.parametrize("use", ["seed", "shard"])
+def test_rank_moves_unless_script_divides_data_by_local_rank(start: Start, oracle: Oracle, use: str) -> None:
+    machines = start(2, [1])
+    gate = Gate(machines, "ddp_loop.py", step=10, step_s=0.1)
+    old, new = {
+        "seed": ("manual_seed(1 + rank)", "manual_seed(1 + int(os.environ['LOCAL_RANK']))"),
+        "shard": ("train_set, seed=1", "train_set, rank=int(os.environ['LOCAL_RANK']), seed=1"),
+    }[use]
+    for path in (disk / "ddp_loop.py" for disk in machines.disks):
+        path.write_text(path.read_text().replace(old, new))
+    running = run_open(machines, "--workers", "2", script="ddp_loop.py")
+    gate.await_ranks(2)
+    join(machines, 1)
+    running.wait_for_output(f"worker 1 moves from {FIRST} to host1")
+    gate.open()
+    ended = running.end()
+    assert (ended.code, "divides its data by LOCAL_RANK" in ended.out) == (0, use == "shard"), ended.out + ended.err
+    assert_close(read_outcome(machines.disks[0]).ranks[0], oracle("ddp_loop.py", 2).ranks[0])

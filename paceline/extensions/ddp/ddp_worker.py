@@ -39,6 +39,7 @@ from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAver
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
 from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
 from paceline.extensions.ddp.loader_positions import LoaderTracker
+from paceline.extensions.ddp.local_rank_change import LocalRankChange
 from paceline.extensions.ddp.metric_states import MetricStates
 from paceline.extensions.ddp.peer_copies import PeerCopier
 from paceline.extensions.ddp.plain_models import PlainModels
@@ -73,6 +74,7 @@ class DdpWorker(Worker):
         self._lockstep = runtime.lockstep_calls
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=False)  # see gradient_reads.py
         self.log = ReplayLog(runtime)
+        self._local_rank_change = LocalRankChange(self.log)
         self.models = list[nn.Module]()
         self.is_exact = self.job.pace.averages_gradients
         self.has_true_outputs = self.is_exact  # True as long as every model output has been recorded for a replay
@@ -170,7 +172,9 @@ class DdpWorker(Worker):
 
     def _broadcast_and_add_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
         if not self.models:
-            self._check_initial_weights("DistributedDataParallel", list(model.parameters()))
+            # The script may seed by LOCAL_RANK. That does no harm, since the broadcast replaces these weights.
+            may_differ = self.rank > 0 and self._local_rank_change.has_changed
+            self._check_initial_weights("DistributedDataParallel", list(model.parameters()), may_differ=may_differ)
         self._num_registrations += 1
         tensors = [*model.named_parameters(), *(model.named_buffers() if sync_buffers else ())]
         # Broadcasts only new tensors: trained ones are already equal on all ranks, and may differ in a replay.
@@ -191,9 +195,10 @@ class DdpWorker(Worker):
         self.runtime.script_state.models = list(self.models)
         self.shared_param_ids.update(map(id, model.parameters()))
 
-    def _check_initial_weights(self, name: str, parameters: Sequence[Tensor]) -> None:
+    def _check_initial_weights(self, name: str, parameters: Sequence[Tensor], *, may_differ: bool = False) -> None:
         fingerprint = b"%d" % params_fingerprint(parameters)
-        if self.log.remember(name, lambda: fingerprint) != fingerprint and self.log.has_steps_to_replay:
+        has_changed = self.log.remember(name, lambda: fingerprint) != fingerprint
+        if has_changed and self.log.has_steps_to_replay and not may_differ:
             raise _other_initial_weights_error(self.rank)
 
     def wrap_new_optimizers(self) -> None:
@@ -569,6 +574,7 @@ class DdpWorker(Worker):
         """Records the script's file lookups and string variables at the first step. In a replay, finds the strings that
         differ from the recorded ones."""
         self._file_hider.stop()
+        self._local_rank_change.check_shards(self._loaders.list_shard_indices())
         self.log.remember(_LOOKUPS_CALL, lambda: msgspec.msgpack.encode(self._file_hider.lookups))
         self._changed_texts = find_changed_texts(texts_with_digits(), self.log, "the first step")
 

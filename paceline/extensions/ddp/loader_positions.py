@@ -255,6 +255,11 @@ class LoaderTracker:
             )
         ]
 
+    def list_shard_indices(self) -> list[int]:
+        """Returns the ``rank`` of each ``DistributedSampler`` of the training loaders, sorted and without repeats."""
+        samplers = (sampler for loader in self.divided_loaders() for sampler in _sampler_chain(loader))
+        return sorted({numbers["rank"] for numbers in map(_integer_attributes, samplers) if "rank" in numbers})
+
     def record_training_batch(self, batches: TrackedBatches) -> None:
         if self._latest_batches() is batches:
             return

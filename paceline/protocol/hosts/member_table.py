@@ -48,6 +48,7 @@ class MachineReport(msgspec.Struct, frozen=True):
     python_command: tuple[str, ...] = ()
     attach_command: str = ""  # shows the run, from any directory
     max_threads: int = 0  # of each process, from OMP_NUM_THREADS; 0: no limit
+    gpus: NonNegativeInt = 0
 
 
 class Member(msgspec.Struct, frozen=True):

@@ -31,6 +31,7 @@ from paceline.starters.agent.project_copy import Project, copy_project_if_needed
 from paceline.starters.agent.session_files import has_session_finished, record_session
 from paceline.starters.agent.thread_counts import thread_limit
 from paceline.system.host_limits import usable_cores
+from paceline.system.host_load import count_gpus
 from paceline.system.map_via_proc import host_id
 from paceline.system.prctl import die_with_parent, set_process_name
 
@@ -91,6 +92,7 @@ def describe_machine(
         tuple(python_command),
         shlex.join([*command, "attach", os.path.abspath(run_directory)]),
         thread_limit(max_threads),
+        count_gpus(),
     )
 
 

@@ -23,6 +23,7 @@ from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
 from paceline.events import Notice, Record
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.protocol.hosts.cluster_membership import RenumberRanks, SetWaitReason
+from paceline.protocol.hosts.local_ranks import list_local_ranks
 from paceline.protocol.hosts.member_table import MachineReport, Member, MemberTable
 from paceline.protocol.hosts.restart_policy import choose_server_hosts, choose_stage_hosts
 from paceline.starters.actor_task import RemoteProcessTask
@@ -304,15 +305,13 @@ class AgentStarter:
         return msgspec.structs.replace(task, local_rank=local_rank, is_standby=is_standby)
 
     def _adapt_task_to_ddp_script(self, task: RemoteProcessTask) -> RemoteProcessTask:
-        """Gives a torchrun script the hosts and local ranks with which the run began, since its seeds, shards and
-        replay may depend on LOCAL_RANK. No worker saves the last step in a takeover, since the standby machine lacks
-        the newest data that the ranks would need for their replay."""
-        table = self._cluster.table
-        first_hosts = table.initial_host_by_rank
+        """No worker of a torchrun script saves the last step in a takeover, since the standby machine lacks the newest
+        data that the ranks would need for their replay."""
+        places = list_local_ranks(self._cluster.table)
         return msgspec.structs.replace(
             task,
-            local_rank=first_hosts[: task.rank].count(first_hosts[task.rank]),
-            script_host_by_rank=tuple(_machine_of(table[host]).host_id for host in first_hosts),
+            local_rank=places[task.rank].local_rank,
+            script_host_by_rank=tuple(place.node for place in places),
             # A moved rank joins no all-reduce: the other workers expect it on its former machine.
             tcp_store_port=0 if task.rank in self._ranks.moved_ranks else task.tcp_store_port,
         )

@@ -13,9 +13,11 @@ _GATE_CODE = """
 import json, time
 
 os.environ["HF_HUB_OFFLINE"] = "1"
-with open(BOARD + "/ranks", "a") as file:
-    names = ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
-    file.write(json.dumps([os.environ[name] for name in names]) + "\\n")
+_line = json.dumps([os.environ[name] for name in ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")]) + "\\n"
+_descriptor = os.open(BOARD + "/ranks", os.O_WRONLY | os.O_APPEND | os.O_CREAT)  # a replay discards writes by ``open``
+os.write(_descriptor, _line.encode())
+os.close(_descriptor)
+del _line, _descriptor
 
 
 def point(place, step):

@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from paceline.protocol.hosts.member_table import MachineReport, MemberState, MemberTable, Presence, list_initial_members
+from paceline.protocol.hosts.local_ranks import list_local_ranks
+from paceline.protocol.hosts.member_table import (
+    MachineReport,
+    Member,
+    MemberState,
+    MemberTable,
+    Presence,
+    list_initial_members,
+)
 
 MACHINE = MachineReport("", 1, "train.py", (), "runs")
 
@@ -88,3 +96,36 @@ def test_standby_changes_only_for_member_that_more_others_reach() -> None:
     table = change(table, 1, 2, can_connect_to={1: False, 3: True})
     assert table.standby == 3
     assert change(table, 2, 3, can_connect_to={1: True}).standby == 3
+
+
+def local_ranks(table: MemberTable) -> list[tuple[int, int]]:
+    """Returns LOCAL_RANK and LOCAL_WORLD_SIZE of each rank."""
+    machines = (replace(each, machine=replace(each.machine, host_id=each.name)) for each in table.members)
+    places = list_local_ranks(replace(table, members=tuple(machines)))
+    return [(place.local_rank, sum(other.node == place.node for other in places)) for place in places]
+
+
+def invite(table: MemberTable, *, gpus: int) -> MemberTable:
+    host = len(table.members)
+    member = Member(host, f"guest{host}", 1, invitation_id=str(host), presence=Presence.CONNECTED)
+    return table.with_member(replace(member, machine=replace(MACHINE, gpus=gpus))).settled()
+
+
+def test_local_ranks_stay_below_workers_of_host_after_loss() -> None:
+    table = make_table([0, 0, 1, 1], has_fixed_ranks=True)
+    assert local_ranks(table) == local_ranks(change(table, 1, presence=Presence.LOST)) == [(0, 2), (1, 2)] * 2
+
+
+@pytest.mark.parametrize(("gpus", "expected"), [(0, [(0, 2), (1, 2)]), (1, [(0, 1), (0, 1)]), (4, [(0, 2), (1, 2)])])
+def test_local_ranks_of_invited_machine_name_existing_gpus(gpus: int, expected: list) -> None:
+    table = invite(make_table([0] * 4, has_fixed_ranks=True), gpus=gpus)
+    assert local_ranks(table) == [(0, 2), (1, 2), *expected]
+
+
+@pytest.mark.parametrize(("gpus", "expected"), [(0, [(0, 2), (1, 2)]), (1, [(0, 1), (0, 1)])])
+def test_local_rank_after_return_names_gpu_of_first_machine(gpus: int, expected: list) -> None:
+    table = change(make_table([0, 0], has_fixed_ranks=True), 0, machine=replace(MACHINE, gpus=gpus))
+    assert local_ranks(table) == [(0, 2), (1, 2)]
+    table = invite(table, gpus=1)
+    assert local_ranks(table) == [(0, 1), (0, 1)]
+    assert local_ranks(table.without_member(1).settled()) == expected
