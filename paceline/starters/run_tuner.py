@@ -39,7 +39,7 @@ class RunTuner:
         has_fixed_hosts = job.is_ddp_script or job.server_hosts > 1 or job.servers_apart
         limits = TuningLimits(
             pace=job.pace,
-            may_double=chooses_pace and has_periods and not job.is_ddp_script,  # a rank's replay assumes one period
+            may_double=chooses_pace and has_periods,
             may_change_codec="codec" in job.auto_options and has_periods and not job.servers,
             min_workers=min_workers if chooses_pace and not has_fixed_hosts else math.inf,
         )
@@ -64,6 +64,9 @@ class RunTuner:
         if isinstance(record, WorkerStatuses):
             self._statuses = record
         elif isinstance(record, Wrapped):
+            if self._job.is_ddp_script and self._parameter_bytes:
+                # Two optimizers may double at different averages, and a replay needs periods that end together.
+                self._policy.limits = replace(self._policy.limits, may_double=False)
             self._parameter_bytes = max(self._parameter_bytes, 4 * record.parameters)
         elif isinstance(record, Metric) and record.bytes_sent and self._num_machines > 1:
             # Gradients may be sparse. On each route, all but one machine send and receive them once.

@@ -114,6 +114,7 @@ class StepSynchronizer(Synchronizer):
             run_state.server_group,
             push.clip_coef,
             pace_doublings=run_state.pace_doublings,
+            leaves_changes=push.leaves_changes,
             mirrored=self._pusher.applies_step_to_host_replica,
             num_checkpoint_loads=memory.num_checkpoint_loads[0],
         )

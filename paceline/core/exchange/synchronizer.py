@@ -32,6 +32,7 @@ class PushMetadata:
     data_position: tuple[int, int] = (0, 0)
     clip_coef: float | None = None
     is_batch_applied: bool | None = None
+    leaves_changes: bool = False  # True after a full period of ``overlap``, whose last changes go with the next one
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,8 @@ _HYPERPARAMETERS = 20
 _NORM = 22
 _POSITIONS = 23
 _EDITS = 29
-# A header word packs two counts: the local steps in its low bits, and ``RunState.pace_doublings`` from this bit up.
+# A header word packs the local steps in its low bits, then one flag, then ``RunState.pace_doublings``.
+_LEAVES_CHANGES_BIT = 1 << 55
 _DOUBLINGS_SHIFT = 56
 
 
@@ -128,7 +129,11 @@ class WorkerSlot(GradientSlot):
 
     def num_local_steps(self, step: int) -> int:
         """Returns how many local optimizer steps the worker's gradient for step ``step`` combines."""
-        return self._words[_header_offset(step) + _LOCAL_STEPS] & (1 << _DOUBLINGS_SHIFT) - 1
+        return self._words[_header_offset(step) + _LOCAL_STEPS] & _LEAVES_CHANGES_BIT - 1
+
+    def has_left_changes(self, step: int) -> bool:
+        """True if the worker kept unsent changes after step ``step``, as after a full period of ``overlap``."""
+        return bool(self._words[_header_offset(step) + _LOCAL_STEPS] & _LEAVES_CHANGES_BIT)
 
     def pace_doublings(self, step: int) -> int:
         """Returns how many times ``--adapt`` has doubled the number of local steps; the value applies after this step.
@@ -204,6 +209,7 @@ class WorkerSlot(GradientSlot):
         clip_coef: float | None = None,
         *,
         pace_doublings: int = 0,
+        leaves_changes: bool = False,
         mirrored: bool = False,
         num_checkpoint_loads: int = 0,
     ) -> None:
@@ -214,7 +220,8 @@ class WorkerSlot(GradientSlot):
         self._floats[header + _LOSS], self._floats[header + _SAMPLES] = loss
         words[header + _NEXT_ACTION] = next_action
         words[header + _SERVER_GROUP] = server_group
-        words[header + _LOCAL_STEPS] = num_local_steps | pace_doublings << _DOUBLINGS_SHIFT
+        flag = _LEAVES_CHANGES_BIT * leaves_changes
+        words[header + _LOCAL_STEPS] = num_local_steps | flag | pace_doublings << _DOUBLINGS_SHIFT
         words[header + _AGGREGATOR] = 0
         self.write_clip_coef(step, clip_coef)
         words[header + _MIRRORED] = 2 * num_checkpoint_loads + mirrored

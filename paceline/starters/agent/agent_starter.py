@@ -119,10 +119,18 @@ class AgentStarter:
             config.job_key_hex,
             config.hash_seed,
             may_add_hosts=self._can_grow,
-            min_planned_workers=job.worker_limit if self._can_grow and plans_growth(self._requested_job, table) else 0,
+            min_planned_workers=self._count_planned_workers(),
         )
         self._exit_stack.callback(self._tasks.close)
         return placement
+
+    def _count_planned_workers(self) -> int:
+        """Workers prepare for a later all-reduce if this exceeds their number. A rank that moves to an invited machine
+        counts as a new worker; without an all-reduce, its averages could neither overlap nor change their codec."""
+        job = self._job
+        if not (self._can_grow and plans_growth(self._requested_job, self._cluster.table)):
+            return 0
+        return job.worker_limit + (job.is_ddp_script and job.open and job.workers > 1 and job.pace.averages_parameters)
 
     def _list_host_ids(self) -> list[str]:
         """Returns each rank's host ID; "" for a free rank."""

@@ -55,7 +55,7 @@ def make_empty_changes(dist_optimizers: Sequence[DistOptimizer], rank: int, pace
     return {
         index: {"steps": 0, "samples": 1.0, "loss": (0.0, 0.0)}
         for index, each in enumerate(dist_optimizers)
-        if pace.num_fragments and each.memory.worker_slots[rank].num_local_steps(each.step) == pace.local_steps
+        if pace.num_fragments and each.memory.worker_slots[rank].has_left_changes(each.step)
     }
 
 

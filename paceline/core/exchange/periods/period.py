@@ -129,7 +129,7 @@ class Period:
             totals = replace(totals, weight=totals.weight / max(self.num_steps, 1) if self.is_balanced else 1.0)
         carried = PushMetadata(max(totals.weight, 0.0), (0.0, 0.0), ACTION_CONTINUE, 0, totals.data_position)
         self._totals = carried if leaves_changes else _NO_STEPS
-        return totals
+        return replace(totals, leaves_changes=leaves_changes)
 
     def _write_update(self) -> None: ...
 
