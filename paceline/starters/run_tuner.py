@@ -15,7 +15,7 @@ from paceline.config import Job
 from paceline.events import Epoch, Metric, Record, WorkerStatuses, Wrapped
 from paceline.paces import Sync
 from paceline.protocol import messages
-from paceline.protocol.hosts.run_tuning import RunMeasurement, TuningLimits, is_sync_cheap
+from paceline.protocol.hosts.run_tuning import RunMeasurement, Tuning, TuningLimits, is_sync_cheap
 from paceline.protocol.hosts.tuning_policy import RELAX_S, TuningPolicy, repays_restart
 from paceline.protocol.run_progress import RunProgress
 from paceline.starters.launcher_client import LauncherClient
@@ -47,6 +47,7 @@ class RunTuner:
         self._is_enabled = bool(job.auto_options) and job.pace.is_synchronous and job.stages == 1
         self.wait_reason_by_name = dict[str, str]()
         self._statuses: WorkerStatuses | None = None
+        self.latest_run = RunMeasurement(machines=(), size_bytes=0)
         self._parameter_bytes = 0
         self._gradient_sizes_bytes = deque[int](maxlen=_NUM_SIZE_SAMPLES)
         self._num_machines = 1
@@ -57,6 +58,20 @@ class RunTuner:
         self._progress_lock = threading.Lock()
         self._creation_time_s = time.monotonic()
         self._first_step_time_s = math.inf
+
+    @property
+    def limits(self) -> TuningLimits:
+        return self._policy.limits
+
+    @property
+    def tuning(self) -> Tuning:
+        return self._policy.tuning
+
+    def return_to(self, tuning: Tuning, launcher: LauncherClient) -> None:
+        """Sets the period and the codec from the next average on, without the policy's delays."""
+        if tuning != self._policy.tuning:
+            self._policy.tuning = tuning
+            launcher.enqueue(messages.Retune(*tuning, False))
 
     def on_record(self, record: Record) -> None:
         """May be called while ``poll`` runs."""
@@ -102,6 +117,7 @@ class RunTuner:
             step_ranges_s=statuses.step_ranges_s,
             is_balanced=self._job.balance or statuses.is_balance_requested,
         )
+        self.latest_run = run
         self._choose_sync_if_better(run, launcher, now_s)
         before = self._policy.tuning
         if (change := self._policy.update(run, now_s)) is not None:

@@ -73,6 +73,28 @@ for numbers in loader:
     append("samples", "".join(f"{number} " for number in numbers.tolist()))
 append(f"result-{machine}", json.dumps([schedule.get_last_lr()[0], model.weight.item()]))
 """
+# A script for torchrun whose steps take twenty times as long on machine 1. It ends once the file "end" exists.
+SLOW_GUEST_SCRIPT = """
+import os, sys, time
+import torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(100, 100))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+loader = torch.utils.data.DataLoader(torch.randn(16, 100), 2)
+for epoch in range(10_000):
+    for batch in loader:
+        time.sleep(0.6 if os.uname().nodename == "host1" else 0.03)  # stands for the computing of a larger model
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        optimizer.step()
+    has_ended = torch.tensor(float(os.path.exists(sys.argv[1].removeprefix("at:") + "/end")))
+    dist.broadcast(has_ended, 0)
+    if has_ended:
+        break
+with open(f"weights-{dist.get_rank()}", "w") as file:
+    file.write(repr(model.module.weight.tolist()))
+"""
 Start = Callable[..., Machines]
 
 
@@ -354,3 +376,18 @@ def test_rank_moves_unless_script_divides_data_by_local_rank(start: Start, oracl
     ended = running.end()
     assert (ended.code, "divides its data by LOCAL_RANK" in ended.out) == (0, use == "shard"), ended.out + ended.err
     assert_close(read_outcome(machines.disks[0]).ranks[0], oracle("ddp_loop.py", 2).ranks[0])
+
+
+def test_auto_moves_rank_back_from_slow_machine(start: Start) -> None:
+    machines = start(2, [1])
+    machines.write("train.py", SLOW_GUEST_SCRIPT)
+    shared = machines.shared_directory
+    running = run_open(machines, "--auto", "--workers", "2")
+    joined = join(machines, 1)
+    running.wait_for_output("auto  host1 waits: ")
+    joined.wait_for_output("this machine waits: ")
+    running.wait_for_output(f"worker 1 moves from host1 to {FIRST}")
+    (shared / "end").touch()
+    ended = running.end()
+    assert (ended.code, joined.end().code) == (0, 0), ended.out + ended.err
+    assert (machines.disks[0] / "weights-0").read_text() == (machines.disks[0] / "weights-1").read_text()

@@ -78,7 +78,11 @@ class JoinedMachine:
         return create_console(decode_job(self._agent.config.encoded_job), OutputFlags())
 
     def _show_record(self, record: Record) -> None:
-        if not (isinstance(record, Notice) and record.kind in _KINDS_FOR_FIRST_MACHINE):
+        own_wait = f"auto  {self._agent.config.member.name} waits: "  # ``_log_wait_reason`` shows that
+        is_hidden = isinstance(record, Notice) and (
+            record.kind in _KINDS_FOR_FIRST_MACHINE or record.text.startswith(own_wait)
+        )
+        if not is_hidden:
             self._console(record)
 
     def _show_start(self) -> Iterator[None]:
@@ -92,7 +96,8 @@ class JoinedMachine:
                 progress.update("this machine", done_bytes, total_bytes)
                 if not total_bytes:
                     progress.clear()
-                if member.is_connected and not member.ranks and not has_named_wait:
+                is_spare = member.is_connected and not member.ranks and self._agent.table.is_admitted(member)
+                if is_spare and not has_named_wait:
                     has_named_wait = True
                     log("each of the run's workers has a machine; this one takes over when another leaves")
                 yield

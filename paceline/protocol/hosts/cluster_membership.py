@@ -62,7 +62,13 @@ class SetWaitReason(msgspec.Struct, frozen=True, tag=59):
     reason: str
 
 
-TableChange = SetWorkers | RemoveMember | ActivateMember | FreeRank | RenumberRanks | SetWaitReason
+class SetAdmittedHosts(msgspec.Struct, frozen=True, tag=72):
+    """Names the invited machines that may have ranks of a script for torchrun."""
+
+    hosts: tuple[NonNegativeInt, ...]
+
+
+TableChange = SetWorkers | RemoveMember | ActivateMember | FreeRank | RenumberRanks | SetWaitReason | SetAdmittedHosts
 
 
 class ClusterMembership:
@@ -174,6 +180,8 @@ class ClusterMembership:
                 self._publish(table.without_rank(host, rank))
             case SetWaitReason(host, reason) if host in table:
                 self._publish(table.with_member(replace(table[host], wait_reason=reason)))
+            case SetAdmittedHosts(hosts):
+                self._publish(replace(table, admitted_hosts=hosts))
             case RenumberRanks(available_hosts):
                 self._publish(table.renumbered(available_hosts))
 

@@ -99,6 +99,8 @@ class MemberTable(msgspec.Struct, frozen=True):
     version: NonNegativeInt = 0
     standby: int | None = None
     is_scaled: bool = False  # True once the members differ from the job's ``hosts``
+    # The invited machines to which fixed ranks may move. None until training starts: then all may get ranks.
+    admitted_hosts: tuple[int, ...] | None = None
 
     def __getitem__(self, host: int) -> Member:
         return next(member for member in self.members if member.id == host)
@@ -125,6 +127,9 @@ class MemberTable(msgspec.Struct, frozen=True):
     @property
     def workers_by_name(self) -> dict[str, int]:
         return {member.name: member.num_workers for member in self.listed_members}
+
+    def is_admitted(self, member: Member) -> bool:
+        return not member.invitation_id or self.admitted_hosts is None or member.id in self.admitted_hosts
 
     def with_member(self, member: Member) -> MemberTable:
         members = tuple(member if each.id == member.id else each for each in self.members)
@@ -242,7 +247,7 @@ def _move_ranks(table: MemberTable) -> dict[int, list[int]]:
     ranks_by_host = {member.id: list(member.ranks) for member in table.members}
     staying = [member for member in table.members if member.num_workers and not member.is_lost]
     awaits_joining_host = any(member.machine is None for member in staying)
-    targets = [member for member in staying if member.machine is not None]
+    targets = [member for member in staying if member.machine is not None and table.is_admitted(member)]
     share_by_host = _share_ranks(table)
     for member in table.members:
         may_wait = table.min_workers == table.rank_limit if member.is_lost else awaits_joining_host
@@ -265,6 +270,7 @@ def _share_ranks(table: MemberTable) -> dict[int, int]:
     fullest machines, until all are even."""
     shares = {member.id: 0 if member.invitation_id else member.num_workers for member in table.members}
     invited = [each.id for each in table.members if each.invitation_id and each.is_staying and each.is_connected]
+    invited = [host for host in invited if table.is_admitted(table[host])]
     invited.sort(key=lambda host: -len(table[host].ranks))  # so that few ranks move
     while invited:
         emptiest = min(invited, key=shares.__getitem__)

@@ -107,7 +107,7 @@ def choose_tuning(run: RunMeasurement, limits: TuningLimits, current: Tuning) ->
     if (faster := _find_faster(run, limits, current)) != current:
         return TuningChange("faster", faster, _explain_tuning(run, limits, current, faster))
     _, milder = _find_best(_with_slower_links(run), limits, current)
-    if is_measured and _quality(limits, milder) > _quality(limits, current):
+    if is_measured and tuning_quality(limits, milder) > tuning_quality(limits, current):
         return TuningChange("milder", milder, _explain_tuning(run, limits, milder, milder))
     return None
 
@@ -121,7 +121,12 @@ def predict_progress(run: RunMeasurement, limits: TuningLimits, tuning: Tuning) 
     pace = doubled_pace(limits.pace, tuning.doublings)
     cluster = _as_cluster(run, limits.pace)
     codec = tuning.codec if pace.averages_parameters else "none"
-    return _quality(limits, tuning) * predict_batches_per_s(cluster, pace, codec)
+    return tuning_quality(limits, tuning) * predict_batches_per_s(cluster, pace, codec)
+
+
+def predict_best_progress(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> float:
+    """Returns ``predict_progress`` with the best period and codec; infinity until all steps and links are measured."""
+    return _find_best(run, limits, current)[0] if _is_measured(run) else math.inf
 
 
 def would_help(machine: MachineStatus, run: RunMeasurement, limits: TuningLimits, tuning: Tuning) -> bool:
@@ -155,14 +160,14 @@ def _is_measured(run: RunMeasurement) -> bool:
     return has_all and len(run.machines) > 1
 
 
-def _quality(limits: TuningLimits, tuning: Tuning) -> float:
+def tuning_quality(limits: TuningLimits, tuning: Tuning) -> float:
     return progress_per_sample(doubled_pace(limits.pace, tuning.doublings)) * PROGRESS_BY_CODEC.get(tuning.codec, 1.0)
 
 
 def _find_faster(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> Tuning:
     """Returns a longer period or a stronger codec if that gains enough; else ``current``."""
     needed = MIN_GAIN * predict_progress(run, limits, current)
-    return _find_best(run, limits, current, above=needed, max_quality=_quality(limits, current))[1]
+    return _find_best(run, limits, current, above=needed, max_quality=tuning_quality(limits, current))[1]
 
 
 def _find_best(
@@ -186,7 +191,7 @@ def _list_tunings(limits: TuningLimits, codec: str) -> list[tuple[float, Tuning]
     """Returns the allowed tunings with their quality, the highest first."""
     doublings = range(max((MAX_PERIOD // limits.pace.local_steps).bit_length(), 1) if limits.may_double else 1)
     tunings = starmap(Tuning, product(doublings, PROGRESS_BY_CODEC if limits.may_change_codec else [codec]))
-    return sorted(((_quality(limits, tuning), tuning) for tuning in tunings), reverse=True)
+    return sorted(((tuning_quality(limits, tuning), tuning) for tuning in tunings), reverse=True)
 
 
 def _with_estimates(run: RunMeasurement) -> RunMeasurement:

@@ -30,6 +30,7 @@ from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.agent.agent_config import AgentConfig, plans_growth
 from paceline.starters.agent.agent_messages import HOST_UNREACHABLE_EXIT_CODE, StartWorker, TrainingProgress
 from paceline.starters.agent.cluster_monitor import ClusterMonitor, never_connected_error
+from paceline.starters.agent.move_gate import MoveGate
 from paceline.starters.agent.progress_counter import ProgressCounter
 from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
 from paceline.starters.agent.thread_counts import threads_per_worker
@@ -93,6 +94,7 @@ class AgentStarter:
             lambda rank: self.start(ProcessId("worker", rank)),
         )
         self._tuner = RunTuner(job, table.min_workers, self._restart_with)
+        self._move_gate = MoveGate(job, self._cluster, self._ranks, self._tuner)
         self._has_reported_lost_parameters = False
         self._progress_counter = ProgressCounter(config.run_directory)
         ports, server_ports = worker_and_server_ports(
@@ -206,6 +208,7 @@ class AgentStarter:
         """May be called while other methods run."""
         self._progress_counter.add_record(record)
         self._tuner.on_record(record)
+        self._move_gate.on_record(record)
         if isinstance(record, Notice) and record.kind in ("join", "back") and record.role == "worker":
             self._trained_ranks.put(record.rank or 0)
         elif isinstance(record, Notice) and record.subkind == "failed_after_move":
@@ -257,8 +260,10 @@ class AgentStarter:
     def _tune(self, launcher: LauncherClient) -> None:
         """Also ends the waits that an earlier coordinator has ordered."""
         self._tuner.poll(launcher)
+        self._move_gate.poll(launcher)
+        reason_by_name = self._tuner.wait_reason_by_name | self._move_gate.wait_reason_by_name
         for member in self._cluster.table.members if self._cluster.is_table_current else ():
-            reason = self._tuner.wait_reason_by_name.get(member.name, "") if member.is_staying else ""
+            reason = reason_by_name.get(member.name, "") if member.is_staying else ""
             if reason != member.wait_reason:
                 self._cluster.send(SetWaitReason(member.id, reason))
 

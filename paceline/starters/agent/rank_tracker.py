@@ -33,16 +33,22 @@ class RankTracker:
         # The ranks that are in the run, each with its machine as it was when the rank was added.
         self.member_by_rank = {rank: owners[rank] for rank in starting_ranks}
         self.moved_ranks = set[int]()
+        self._starting_ranks = set[int]()  # that have moved, and not trained since
         self._unconfirmed_ranks = set[int]()  # that the launcher has yet to add
         self._untrained_ranks = set[int]()  # on a machine that is removed if the script fails there
         self._leaving_ranks = set[int]()
         self._rejoin_delay_s_by_dropped_rank = dict[int, float]()  # the ranks that the launcher must drop
         self._rejoin_time_s_by_rank = dict[int, float]()
 
+    @property
+    def has_starting_ranks(self) -> bool:
+        return bool(self._starting_ranks)
+
     def drop(self, rank: int, rejoin_delay_s: float = RESTART_DELAY_S) -> None:
         self._rejoin_delay_s_by_dropped_rank.setdefault(rank, rejoin_delay_s)
 
     def on_trained(self, rank: int) -> None:
+        self._starting_ranks.discard(rank)
         if rank in self._untrained_ranks:
             self._untrained_ranks.remove(rank)
             self._cluster.send(ActivateMember(self.member_by_rank[rank].id))
@@ -108,6 +114,7 @@ class RankTracker:
         if launcher.try_request(messages.HostStatusChanged(rank, former.name, is_reconnected=False, reason=reason)):
             self.member_by_rank[rank] = owner
             self.moved_ranks.add(rank)
+            self._starting_ranks.add(rank)
             has_other_ranks = any(each.id == owner.id for other, each in self.member_by_rank.items() if other != rank)
             self._untrained_ranks.discard(rank)
             self._untrained_ranks |= set() if has_other_ranks or former.id == owner.id else {rank}

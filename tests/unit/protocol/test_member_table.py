@@ -129,3 +129,12 @@ def test_local_rank_after_return_names_gpu_of_first_machine(gpus: int, expected:
     table = invite(table, gpus=1)
     assert local_ranks(table) == [(0, 1), (0, 1)]
     assert local_ranks(table.without_member(1).settled()) == expected
+
+
+def test_fixed_ranks_move_only_to_admitted_machines() -> None:
+    table = invite(replace(make_table([0, 0, 1], has_fixed_ranks=True), admitted_hosts=()), gpus=0)
+    assert hosts(table) == [0, 0, 1]
+    assert hosts(change(table, 1, presence=Presence.LOST)) == [0, 0, 0]
+    table = replace(table, admitted_hosts=(2,)).settled()
+    assert hosts(table) == [0, 2, 1]
+    assert hosts(replace(table, admitted_hosts=()).settled()) == [0, 0, 1]

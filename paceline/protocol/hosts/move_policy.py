@@ -1,0 +1,242 @@
+"""Decides for ``--auto`` which invited machines may have ranks of a script for torchrun (docs/design/measuring.md).
+
+1. A machine is admitted once the run's speed without it is measured. That speed is the machine's *baseline*.
+2. The machines with the newest baseline are compared with it. If they do not pay, their ranks move back and they wait.
+3. A waiting machine is tried again after a delay that doubles with each failure.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import NamedTuple
+
+from paceline.events import MachineStatus
+from paceline.protocol.hosts.run_tuning import (
+    RunMeasurement,
+    Tuning,
+    TuningLimits,
+    choose_tuning,
+    predict_best_progress,
+    tuning_quality,
+)
+from paceline.protocol.hosts.tuning_policy import CONFIRM_S, RELAX_S, RETRY_COST_FACTOR
+from paceline.protocol.machine_speeds import STEP_WINDOW_S, describe_link, format_seconds
+
+MIN_SPEED_RATIO = 0.97  # of the baseline; it leaves room for the error of two measurements
+START_PATIENCE_S = 45.0  # how much longer than the run's own start a moved rank may take
+SPEED_WINDOW_S = 20.0
+_MIN_INTERVALS = 3
+_MIN_INTERVAL_S = 0.5  # shorter periods are merged
+_START_PERIODS = 3  # a moved rank repeats one period, and reports two before it counts as training
+
+
+class Speed(NamedTuple):
+    """``step_s``: the whole time of a step, with its part of the averages."""
+
+    step_s: float
+    tuning: Tuning
+
+
+@dataclass(frozen=True, kw_only=True)
+class RankLocations:
+    """``names``: the machines with ranks. ``ready_names``: the invited machines that have ranks, or could take some.
+    ``is_starting``: True while the others wait for a moved rank."""
+
+    names: frozenset[str]
+    ready_names: Collection[str]
+    is_starting: bool = False
+
+
+@dataclass(frozen=True)
+class MoveChange:
+    """``reason``: a line for the user. ``tuning``: the period and codec to return to, if any."""
+
+    reason: str
+    tuning: Tuning | None = None
+    wait_reasons: Mapping[str, str] = field(default_factory=dict)  # as in ``TuningChange``
+
+
+class _Baseline(NamedTuple):
+    time_s: float
+    speed: Speed
+
+
+class StepClock:
+    """The run's recent time for a step. The slowest interval is left out, since it may have had an evaluation."""
+
+    def __init__(self) -> None:
+        self._records = deque[tuple[int, float, Tuning]]()
+
+    def add(self, step: int, time_s: float, tuning: Tuning) -> None:
+        records = self._records
+        if not records or (step > records[-1][0] and time_s >= records[-1][1] + _MIN_INTERVAL_S):
+            records.append((step, time_s, tuning))
+        while len(records) > _MIN_INTERVALS + 1 and records[1][1] <= time_s - SPEED_WINDOW_S:
+            records.popleft()
+
+    def clear(self) -> None:
+        self._records.clear()
+
+    @property
+    def step_s(self) -> float | None:
+        """None until the machines' own step times, which span STEP_WINDOW_S, are from the same ranks."""
+        records = self._records
+        if len(records) <= _MIN_INTERVALS or records[-1][1] - records[0][1] < STEP_WINDOW_S:
+            return None
+        intervals = sorted((end[1] - start[1], end[0] - start[0]) for start, end in pairwise(records))[:-1]
+        return sum(seconds for seconds, _ in intervals) / sum(steps for _, steps in intervals)
+
+    def has_only(self, tuning: Tuning) -> bool:
+        return all(record[2] == tuning for record in self._records)
+
+
+def is_move_worthwhile(
+    before: Speed, now: Speed, run: RunMeasurement, limits: TuningLimits, *, is_settled: bool
+) -> bool | None:
+    """Compares steps a second, weighted by what a step is worth with its period and codec. Returns None while another
+    period or codec could still make the move pay. ``is_settled``: all measured steps had ``now.tuning``."""
+    needed = MIN_SPEED_RATIO * tuning_quality(limits, before.tuning) / before.step_s
+    if tuning_quality(limits, now.tuning) / now.step_s >= needed:
+        return True
+    num_ranks = sum(len(machine.ranks) for machine in run.machines)
+    if predict_best_progress(run, limits, now.tuning) < needed * num_ranks:
+        return False
+    change = choose_tuning(run, limits, now.tuning)
+    return False if is_settled and (change is None or change.kind != "faster") else None
+
+
+class MovePolicy:
+    """Follows one run. Call ``update`` often, and carry out each change that it returns. Only ``admitted_names`` may
+    get ranks."""
+
+    def __init__(self, names: frozenset[str], now_s: float) -> None:
+        self._clock = StepClock()
+        self._names = names
+        self._starting_names = set(names)  # they have no baseline, and never wait
+        self._baseline_by_name = dict[str, _Baseline]()
+        self._retry_time_s_by_name = dict[str, float]()
+        self._num_waits_by_name = Counter[str]()
+        self._begin_s = now_s
+        self._first_start_s = math.inf  # how long the run took to its first average
+        self._move_time_s = now_s
+        self._paying_since_s = math.inf  # since the last move
+        self._failing_since_s = math.inf
+
+    @property
+    def admitted_names(self) -> set[str]:
+        return {*self._starting_names, *self._baseline_by_name}
+
+    def add_average(self, step: int, time_s: float, tuning: Tuning, now_s: float) -> None:
+        """``time_s``: when the average was complete, by any one clock."""
+        self._first_start_s = min(self._first_start_s, now_s - self._begin_s)
+        self._clock.add(step, time_s, tuning)
+
+    def update(
+        self, ranks: RankLocations, run: RunMeasurement, limits: TuningLimits, tuning: Tuning, now_s: float
+    ) -> MoveChange | None:
+        self._follow_moves(ranks, now_s)
+        speed = Speed(step_s, tuning) if (step_s := self._clock.step_s) else None
+        baseline = max((self._baseline_by_name[name] for name in ranks.names & {*self._baseline_by_name}), default=None)
+        if baseline is not None:
+            names = sorted(name for name in ranks.names if self._baseline_by_name.get(name) == baseline)
+            if ranks.is_starting and (change := self._check_start(names, baseline, limits, now_s)):
+                return change
+            if speed is not None and (change := self._check_speed(names, baseline, speed, run, limits, now_s)):
+                return change
+        is_steady = speed is not None and (baseline is None or self._paying_since_s < self._failing_since_s)
+        if speed is not None and is_steady and self._clock.has_only(tuning):
+            baseline = _Baseline(now_s, speed)
+        elif self._paying_since_s <= now_s:
+            baseline = None  # only machines that are still on trial share their baseline with a later one
+        return None if baseline is None else self._admit(ranks.ready_names, baseline, now_s)
+
+    def _follow_moves(self, ranks: RankLocations, now_s: float) -> None:
+        for name in self._starting_names - ranks.names - {*ranks.ready_names}:
+            self._starting_names.remove(name)
+            self._starting_names |= self._baseline_by_name.keys()  # their baselines include the machine that has gone
+            self._baseline_by_name.clear()
+        for name in self._baseline_by_name.keys() - ranks.names - {*ranks.ready_names}:
+            self._drop_baseline(name)
+        if ranks.names != self._names:
+            self._names = ranks.names
+            self._move_time_s = now_s
+            self._clock.clear()
+            self._paying_since_s = math.inf
+            self._failing_since_s = math.inf
+        if ranks.is_starting:
+            self._clock.clear()
+        else:
+            self._move_time_s = now_s
+
+    def _drop_baseline(self, name: str) -> None:
+        """Later machines get this baseline, since theirs were measured with this machine."""
+        dropped = self._baseline_by_name.pop(name)
+        if name in self._names:
+            self._baseline_by_name = {other: min(each, dropped) for other, each in self._baseline_by_name.items()}
+
+    def _admit(self, ready_names: Collection[str], baseline: _Baseline, now_s: float) -> MoveChange | None:
+        due = [name for name in ready_names if self._retry_time_s_by_name.get(name, now_s) <= now_s]
+        new = sorted({*due} - self.admitted_names)
+        self._baseline_by_name |= dict.fromkeys(new, baseline)
+        retried = [name for name in new if self._retry_time_s_by_name.pop(name, None) is not None]
+        reason = "; ".join(f"{name} is tried again: it may be faster by now" for name in retried)
+        return MoveChange(reason, None, dict.fromkeys(retried, "")) if retried else None
+
+    def _check_start(
+        self, names: list[str], baseline: _Baseline, limits: TuningLimits, now_s: float
+    ) -> MoveChange | None:
+        """Each failure doubles the patience, so that a long run can still use a machine with a long start."""
+        period_s = baseline.speed.step_s * (limits.pace.local_steps << baseline.speed.tuning.doublings)
+        patience_s = START_PATIENCE_S * 2 ** max(self._num_waits_by_name[name] for name in names)
+        waited_s = now_s - self._move_time_s
+        if waited_s < patience_s + self._first_start_s + _START_PERIODS * period_s:
+            return None
+        reason = f"the run has waited {waited_s:.0f} s for the ranks that have moved"
+        return self._let_wait(dict.fromkeys(names, reason), baseline, waited_s, now_s)
+
+    def _check_speed(
+        self, names: list[str], baseline: _Baseline, now: Speed, run: RunMeasurement, limits: TuningLimits, now_s: float
+    ) -> MoveChange | None:
+        before = baseline.speed
+        verdict = is_move_worthwhile(before, now, run, limits, is_settled=self._clock.has_only(now.tuning))
+        self._paying_since_s = min(self._paying_since_s, now_s) if verdict else self._paying_since_s
+        self._failing_since_s = min(self._failing_since_s, now_s) if verdict is False else math.inf
+        has_paid = self._paying_since_s + RELAX_S <= self._failing_since_s
+        if now_s < self._failing_since_s + (RELAX_S if has_paid else CONFIRM_S):
+            return None
+        machines = [machine for machine in run.machines if machine.name in names]
+        slow = [each.name for each in machines if MIN_SPEED_RATIO * (each.step_s or 0.0) > before.step_s]
+        machine_by_name = {machine.name: machine for machine in machines}
+        reasons = {
+            name: _explain_waiting(machine_by_name.get(name), before, now, limits, is_slow=name in slow)
+            for name in slow or names
+        }
+        return self._let_wait(reasons, baseline, self._first_start_s + STEP_WINDOW_S + CONFIRM_S, now_s)
+
+    def _let_wait(self, reasons: dict[str, str], baseline: _Baseline, cost_s: float, now_s: float) -> MoveChange:
+        for name in reasons:
+            delay_s = RETRY_COST_FACTOR * (cost_s + self._first_start_s) * 2 ** self._num_waits_by_name[name]
+            self._num_waits_by_name[name] += 1
+            self._retry_time_s_by_name[name] = now_s + delay_s
+            self._drop_baseline(name)
+            reasons[name] += f"; it is tried again in {math.ceil(delay_s / 60)} min"
+        self._clock.clear()
+        lines = "; ".join(f"{name} waits: {reason}" for name, reason in reasons.items())
+        return MoveChange(lines, baseline.speed.tuning, reasons)
+
+
+def _explain_waiting(
+    machine: MachineStatus | None, before: Speed, now: Speed, limits: TuningLimits, *, is_slow: bool
+) -> str:
+    text = (
+        f"a step of the run took {format_seconds(before.step_s)} without it, and {format_seconds(now.step_s)} with it"
+    )
+    if now.tuning.doublings > before.tuning.doublings:
+        text += f", and the links allow an average only every {limits.pace.local_steps << now.tuning.doublings} steps"
+    if machine is not None and machine.step_s and is_slow:
+        return f"{text} (it computes a step in {format_seconds(machine.step_s)})"
+    return f"{text} (it {link})" if machine is not None and (link := describe_link(machine)) else text

@@ -1,0 +1,64 @@
+"""Decides when ranks of a script for torchrun may move to an invited machine; with ``--auto``, also moves them back
+(``protocol/hosts/move_policy.py``)."""
+
+from __future__ import annotations
+
+import time
+from queue import SimpleQueue
+
+from paceline.config import Job
+from paceline.events import Metric, Record, is_after_epoch
+from paceline.protocol.hosts.cluster_membership import SetAdmittedHosts
+from paceline.protocol.hosts.move_policy import MovePolicy, RankLocations
+from paceline.protocol.hosts.run_tuning import Tuning
+from paceline.starters.agent.cluster_monitor import ClusterMonitor
+from paceline.starters.agent.rank_tracker import RankTracker
+from paceline.starters.launcher_client import LauncherClient
+from paceline.starters.run_tuner import RunTuner
+
+
+class MoveGate:
+    def __init__(self, job: Job, cluster: ClusterMonitor, ranks: RankTracker, tuner: RunTuner) -> None:
+        self._cluster = cluster
+        self._ranks = ranks
+        self._tuner = tuner
+        self._is_enabled = job.is_ddp_script and job.open
+        self._first_tuning = Tuning(0, job.codec)
+        self._policy = MovePolicy(self._names, time.monotonic()) if "pace" in job.auto_options else None
+        self._averages = SimpleQueue[Metric]()
+        self.wait_reason_by_name = dict[str, str]()
+
+    @property
+    def _names(self) -> frozenset[str]:
+        return frozenset(member.name for member in self._ranks.member_by_rank.values())
+
+    def on_record(self, record: Record) -> None:
+        """May be called while ``poll`` runs."""
+        if self._is_enabled and self._policy is not None and isinstance(record, Metric) and not is_after_epoch(record):
+            self._averages.put(record)
+
+    def poll(self, launcher: LauncherClient) -> None:
+        table = self._cluster.table
+        if not (self._is_enabled and self._cluster.is_table_current):
+            return
+        invited = [each for each in table.members if each.invitation_id and each.is_staying]
+        ready = [each for each in invited if each.ranks or each.is_connected]
+        if self._policy is not None:
+            self._follow_policy(self._policy, [member.name for member in ready], launcher)
+            ready = [member for member in ready if member.name in self._policy.admitted_names]
+        if (hosts := tuple(member.id for member in ready)) != table.admitted_hosts:
+            self._cluster.send(SetAdmittedHosts(hosts))
+
+    def _follow_policy(self, policy: MovePolicy, ready_names: list[str], launcher: LauncherClient) -> None:
+        tuner = self._tuner
+        now_s = time.monotonic()
+        while not self._averages.empty():
+            metric = self._averages.get()
+            policy.add_average(metric.step, metric.time_s, tuner.tuning, now_s)
+        ranks = RankLocations(names=self._names, ready_names=ready_names, is_starting=self._ranks.has_starting_ranks)
+        if len(ranks.names) == 1:  # no link is left that the tuner could measure
+            tuner.return_to(self._first_tuning, launcher)
+        if (change := policy.update(ranks, tuner.latest_run, tuner.limits, tuner.tuning, now_s)) is not None:
+            self.wait_reason_by_name |= change.wait_reasons
+            tuner.return_to(change.tuning or tuner.tuning, launcher)
+            launcher.notify_user(f"auto  {change.reason}", "adapt")
