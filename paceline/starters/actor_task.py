@@ -40,6 +40,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     host_name: str = ""  # the name of this process's machine, for errors
     transfer_file: str = ""  # where it reports what it receives, if anybody watches (``transfer_progress.py``)
     is_invited: bool = False  # True if its machine has joined by invitation
+    is_preparation: bool = False  # True if the process only prepares its machine (``agent/machine_preparation.py``)
 
     @property
     def process_index(self) -> int:

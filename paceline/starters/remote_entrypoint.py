@@ -74,7 +74,7 @@ def main(
     if task.transfer_file:
         start_reporting_transfers(Path(task.transfer_file))
     try:
-        key = _resolve_job_key(task)
+        key = resolve_job_key(task)
         if task.is_server:
             torch.set_num_threads(task.threads)
             # The optimizer's class may be defined in a module in the script's directory.
@@ -197,10 +197,10 @@ def _pipeline_stage_config(task: RemoteProcessTask, key: JobKey | None) -> Stage
 
 def _connect_tcp_store(task: RemoteProcessTask) -> KeyValueClient:
     """Connects to the store at the coordinator, through which the run's processes find each other."""
-    return KeyValueClient((task.endpoint.host, task.tcp_store_port), task.endpoint.job_name, _resolve_job_key(task))
+    return KeyValueClient((task.endpoint.host, task.tcp_store_port), task.endpoint.job_name, resolve_job_key(task))
 
 
-def _resolve_job_key(task: RemoteProcessTask) -> JobKey | None:
+def resolve_job_key(task: RemoteProcessTask) -> JobKey | None:
     if task.endpoint.insecure:
         return None
     key = JobKey(bytes.fromhex(task.job_key_hex)) if task.job_key_hex else job_key_from_env(os.environ)

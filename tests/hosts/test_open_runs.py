@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import re
 import shutil
@@ -94,6 +95,14 @@ for epoch in range(10_000):
         break
 with open(f"weights-{dist.get_rank()}", "w") as file:
     file.write(repr(model.module.weight.tolist()))
+"""
+SLOW_IMPORT = """
+import os, time
+
+if os.uname().nodename == "host1":
+    os.close(os.open("{shared}/importing", os.O_CREAT))
+    while os.path.exists("{shared}/importing"):
+        time.sleep(0.05)
 """
 Start = Callable[..., Machines]
 
@@ -391,3 +400,29 @@ def test_auto_moves_rank_back_from_slow_machine(start: Start) -> None:
     ended = running.end()
     assert (ended.code, joined.end().code) == (0, 0), ended.out + ended.err
     assert (machines.disks[0] / "weights-0").read_text() == (machines.disks[0] / "weights-1").read_text()
+
+
+def test_ranks_keep_training_until_joined_machine_has_imported(start: Start, oracle: Oracle) -> None:
+    """Each import of transformers on machine 1 blocks until the file "importing" is deleted."""
+    machines = start(2, [1])
+    shared = machines.shared_directory
+    gate = Gate(machines, "ddp_loop.py", step=10, step_s=0.1)
+    for path in (disk / "ddp_loop.py" for disk in machines.disks):
+        path.write_text(path.read_text().replace("import faults\n", "import transformers\nimport faults\n"))
+    (shared / "packages").mkdir()
+    (shared / "packages/transformers.py").write_text(SLOW_IMPORT.format(shared=str(shared)))
+    path = os.pathsep.join(filter(None, [str(shared / "packages"), os.environ.get("PYTHONPATH")]))
+    running = run_open(machines, "--workers", "2", script="ddp_loop.py", PYTHONPATH=path)
+    gate.await_ranks(2)
+    invite(machines, "invitation")
+    machines.paceline(1, "join", "--invitation", str(shared / "invitation"), "--yes", PYTHONPATH=path)
+    machines.wait((shared / "importing").exists, "the import")
+    gate.move_to(20)
+    gate.await_ranks(2)
+    assert "moves from" not in machines.events(0)
+    (shared / "importing").unlink()
+    running.wait_for_output(f"worker 1 moves from {FIRST} to host1")
+    gate.open()
+    ended = running.end()
+    assert ended.code == 0, ended.out + ended.err
+    assert_close(read_outcome(machines.disks[0]).ranks[0], oracle("ddp_loop.py", 2).ranks[0])

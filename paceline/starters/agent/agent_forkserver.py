@@ -27,6 +27,7 @@ import msgspec
 
 from paceline.config.forwarded_variables import EncodedVariables, environment_with
 from paceline.core.launcher.forkserver import open_child_exit_pipe, preload_modules
+from paceline.starters.agent.early_imports import run_early_imports
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.system import allocator
 from paceline.system.prctl import die_with_parent, set_process_name
@@ -43,10 +44,12 @@ class AgentForkserver:
     that started it.
 
     ``modules``: the modules that the forkserver preloads. ``hash_seed``: the PYTHONHASHSEED of all processes.
+    ``early_imports``: those of the script that it runs too (``early_imports.py``).
     """
 
-    def __init__(self, modules: Sequence[str], hash_seed: str) -> None:
+    def __init__(self, modules: Sequence[str], hash_seed: str, early_imports: Sequence[str] = ()) -> None:
         self._modules = modules
+        self._early_imports = early_imports
         self._hash_seed = hash_seed
         self.variables: EncodedVariables = {}  # of --env; set them before the forkserver starts
         self._process_and_socket: tuple[subprocess.Popen[bytes], socket.socket] | None = None
@@ -58,7 +61,7 @@ class AgentForkserver:
                 return self._process_and_socket
             self._process_and_socket[1].close()
         requests, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        requests.send(" ".join(self._modules).encode() + b"\n")
+        requests.send(f"{' '.join(self._modules)}\n{' '.join(self._early_imports)}".encode())
         # Turn OMP_PROC_BIND off, or libgomp may pin the forkserver, and thus all workers, to one core.
         variables = environment_with(self.variables) | {"PYTHONHASHSEED": self._hash_seed, "OMP_PROC_BIND": "false"}
         with server_socket:
@@ -145,7 +148,8 @@ def main(parent_pid: int, requests_fd: int) -> None:
         signal.signal(signum, signal.SIG_IGN)
     server_pid = os.getpid()
     with socket.socket(fileno=requests_fd) as requests:
-        _import_ahead(requests.recv(_MAX_MESSAGE_BYTES).decode().split())
+        modules, _, early_imports = requests.recv(_MAX_MESSAGE_BYTES).decode(errors="replace").partition("\n")
+        _import_ahead(modules.split(), early_imports.split())
         module, (config_fd, output_fd, *descriptors) = _serve_until_forked(requests)
     os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -156,10 +160,11 @@ def main(parent_pid: int, requests_fd: int) -> None:
     importlib.import_module(module).main(server_pid, *descriptors)
 
 
-def _import_ahead(modules: Sequence[str]) -> None:
+def _import_ahead(modules: Sequence[str], early_imports: Sequence[str]) -> None:
     gc.disable()  # makes the imports a sixth faster
     with suppress(Exception):  # a forked process will hit the same import error, and the user sees its output
         preload_modules([*ENTRY_POINTS.preloaded_modules, *modules])
+    run_early_imports(early_imports)  # only now does torch have one thread
     gc.freeze()  # keeps the collector from writing to memory that forked processes share
     gc.enable()
     sys.stdout.flush()

@@ -94,7 +94,7 @@ class AgentStarter:
             lambda rank: self.start(ProcessId("worker", rank)),
         )
         self._tuner = RunTuner(job, table.min_workers, self._restart_with)
-        self._move_gate = MoveGate(job, self._cluster, self._ranks, self._tuner)
+        self._move_gate = MoveGate(job, self._cluster, self._ranks, self._tuner, self._prepare_machine)
         self._has_reported_lost_parameters = False
         self._progress_counter = ProgressCounter(config.run_directory)
         ports, server_ports = worker_and_server_ports(
@@ -269,6 +269,7 @@ class AgentStarter:
 
     def _take_ended_processes(self) -> Iterator[ProcessEnded]:
         for exited in self._cluster.take_exits():
+            self._move_gate.on_exit(exited)
             if (process := self._process_by_attempt.pop(exited.attempt, None)) is None:
                 continue
             self._cluster.record_restart_failure(exited)
@@ -298,6 +299,14 @@ class AgentStarter:
                 del self._due_time_s_by_process[process]
                 self._process_by_attempt[attempt := next(self._attempts)] = process
                 self._cluster.send(StartWorker(member.id, attempt, self._make_task(process, member)))
+
+    def _prepare_machine(self, member: Member) -> int:
+        machine = _machine_of(member)
+        # Rank 0 never runs on an invited machine, so the agent ends no worker for this process.
+        task = self._tasks.make_task(ProcessId("worker", 0), Script(Path(machine.script), machine.args), 1)
+        task = msgspec.structs.replace(task, host_name=member.name, is_preparation=True)
+        self._cluster.send(StartWorker(member.id, attempt := next(self._attempts), task))
+        return attempt
 
     def _make_task(self, process: ProcessId, member: Member) -> RemoteProcessTask:
         job = self._job

@@ -159,8 +159,9 @@ class ClusterMonitor:
         elif member.is_connected and before is not None and before.is_lost:
             launcher.notify_user(f"{member.name} has reconnected")
         elif member.is_connected and member.state is MemberState.JOINING and not (before and before.is_connected):
-            # With fixed ranks, the others wait for a rank that moves there, which gets a line of its own.
-            outlook = "" if self.table.has_fixed_ranks else ", and starts the script while the others train"
+            outlook = ", and starts the script while the others train"
+            if self.table.has_fixed_ranks:  # the others wait for a rank that moves there, which gets a line of its own
+                outlook = "" if self.table.is_admitted(member) else ", and loads PyTorch before a rank moves there"
             launcher.notify_user(f"{member.name} has connected{outlook}")
         elif member.is_lost and not (before and before.is_lost):
             self.restart_failure_reason = "its machine does not answer"

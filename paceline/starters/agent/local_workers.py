@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from pathlib import Path
 
 from msgspec.structs import replace
 
+from paceline.config import Job
 from paceline.config.forwarded_variables import EncodedVariables
+from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_forkserver import AgentForkserver
 from paceline.starters.agent.agent_messages import StartWorker, WorkerExited
+from paceline.starters.agent.early_imports import list_early_imports
 from paceline.starters.agent.standby_worker import StandbyWorkerHandle
 from paceline.starters.agent.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
 from paceline.starters.transfer_progress import TRANSFER_FILE
 
 FAILOVER_MODULE = "paceline.cli.failover_coordinator"
+_PREPARATION_MODULE = "paceline.starters.agent.machine_preparation"
 # The modules that a new coordinator and its proxies need after a failover.
 _FAILOVER_IMPORTS = (FAILOVER_MODULE, "paceline.hosts.proxy.remote_worker_proxy")
 
@@ -33,7 +38,7 @@ class LocalWorkers:
         self._files = config.file_snapshot.for_remote_hosts(job)
         self._keeps_last_average = job.pace.averages_parameters and not job.is_ddp_script
         modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
-        self.forkserver = AgentForkserver(modules, config.hash_seed)
+        self.forkserver = AgentForkserver(modules, config.hash_seed, _choose_early_imports(config, job))
         self.processes = ProcessTracker(on_exit)
         self.starter = WorkerStarter(self.forkserver)
         self.standby_worker = StandbyWorkerHandle(config.agent_directory, self.starter)
@@ -49,6 +54,9 @@ class LocalWorkers:
         task = replace(request.task, file_snapshot=self._files, run_directory=self._run_directory)
         task = replace(task, transfer_file=self._transfer_file, is_invited=self._is_invited)
         self.has_last_average |= task.is_standby and self._keeps_last_average
+        if task.is_preparation:
+            self.processes.add(task.process_index, request.attempt, self.forkserver.fork(_PREPARATION_MODULE, task))
+            return
         process = self.standby_worker.start(task) if task.is_standby else self.starter.start(task)
         self.processes.add(task.process_index, request.attempt, process)
 
@@ -60,3 +68,13 @@ class LocalWorkers:
     def kill(self) -> None:
         self.has_last_average = False
         self.processes.kill()
+
+
+def _choose_early_imports(config: AgentConfig, job: Job) -> list[str]:
+    """The other ranks wait while a rank starts on an invited machine. With a GPU, an import might initialize CUDA,
+    which does not survive a fork."""
+    machine = config.machine
+    is_awaited = job.is_ddp_script and config.member.invitation_id
+    if not is_awaited or machine.gpus or job.script_environment:
+        return []
+    return list_early_imports(Script(Path(machine.script), machine.args))

@@ -1,24 +1,38 @@
-"""Decides when ranks of a script for torchrun may move to an invited machine; with ``--auto``, also moves them back
-(``protocol/hosts/move_policy.py``)."""
+"""Decides when ranks of a script for torchrun may move to an invited machine: once it is prepared
+(``machine_preparation.py``). With ``--auto``, ``protocol/hosts/move_policy.py`` must agree, and may move them back."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from queue import SimpleQueue
 
 from paceline.config import Job
 from paceline.events import Metric, Record, is_after_epoch
 from paceline.protocol.hosts.cluster_membership import SetAdmittedHosts
+from paceline.protocol.hosts.member_table import Member
 from paceline.protocol.hosts.move_policy import MovePolicy, RankLocations
 from paceline.protocol.hosts.run_tuning import Tuning
+from paceline.starters.agent.agent_messages import HOST_UNREACHABLE_EXIT_CODE, WorkerExited
 from paceline.starters.agent.cluster_monitor import ClusterMonitor
-from paceline.starters.agent.rank_tracker import RankTracker
+from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.run_tuner import RunTuner
 
+# A request may get lost with a link. A repeated one continues the copy of the files where it has ended.
+_PREPARATION_TIMEOUT_S = 180.0
+
 
 class MoveGate:
-    def __init__(self, job: Job, cluster: ClusterMonitor, ranks: RankTracker, tuner: RunTuner) -> None:
+    """``prepare`` starts the preparation of a machine, and returns the number of that attempt."""
+
+    def __init__(
+        self, job: Job, cluster: ClusterMonitor, ranks: RankTracker, tuner: RunTuner, prepare: Callable[[Member], int]
+    ) -> None:
+        self._prepare = prepare
+        self._prepared_hosts = set[int]()
+        self._host_by_attempt = dict[int, int]()
+        self._next_attempt_s_by_host = dict[int, float]()
         self._cluster = cluster
         self._ranks = ranks
         self._tuner = tuner
@@ -37,17 +51,38 @@ class MoveGate:
         if self._is_enabled and self._policy is not None and isinstance(record, Metric) and not is_after_epoch(record):
             self._averages.put(record)
 
+    def on_exit(self, exited: WorkerExited) -> None:
+        """A failed preparation counts too: the rank that follows reports the error, and its machine then leaves."""
+        if (host := self._host_by_attempt.pop(exited.attempt, None)) is None:
+            return
+        self._next_attempt_s_by_host[host] = time.monotonic() + RESTART_DELAY_S
+        if exited.exit_code != HOST_UNREACHABLE_EXIT_CODE:
+            self._prepared_hosts.add(host)
+
     def poll(self, launcher: LauncherClient) -> None:
         table = self._cluster.table
         if not (self._is_enabled and self._cluster.is_table_current):
             return
         invited = [each for each in table.members if each.invitation_id and each.is_staying]
-        ready = [each for each in invited if each.ranks or each.is_connected]
+        for member in invited:
+            self._update_preparation(member)
+        ready = [each for each in invited if each.id in self._prepared_hosts]
         if self._policy is not None:
             self._follow_policy(self._policy, [member.name for member in ready], launcher)
             ready = [member for member in ready if member.name in self._policy.admitted_names]
         if (hosts := tuple(member.id for member in ready)) != table.admitted_hosts:
             self._cluster.send(SetAdmittedHosts(hosts))
+
+    def _update_preparation(self, member: Member) -> None:
+        now_s = time.monotonic()
+        if member.ranks:
+            self._prepared_hosts.add(member.id)
+        elif not member.is_connected:  # it may return with a new agent
+            self._prepared_hosts.discard(member.id)
+            self._next_attempt_s_by_host.pop(member.id, None)
+        elif member.id not in self._prepared_hosts and now_s >= self._next_attempt_s_by_host.get(member.id, 0.0):
+            self._next_attempt_s_by_host[member.id] = now_s + _PREPARATION_TIMEOUT_S
+            self._host_by_attempt[self._prepare(member)] = member.id
 
     def _follow_policy(self, policy: MovePolicy, ready_names: list[str], launcher: LauncherClient) -> None:
         tuner = self._tuner

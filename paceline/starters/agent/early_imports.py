@@ -1,0 +1,65 @@
+"""Finds the slow imports of a script that a process may run before the script starts."""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from pkgutil import resolve_name
+
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.script_source import files_run_by_import, find_script_file, parse_statements, walk_modules
+
+# These read no rank when they are imported, and keep no reference to a function that a worker patches later.
+_EARLY_PACKAGES = frozenset({"transformers", "accelerate"})
+# These need not be imported before those. Any other package may have to, as unsloth and comet_ml do.
+_NEUTRAL_PACKAGES = frozenset(
+    {"torch", "torchvision", "numpy", "pandas", "scipy", "sklearn", "tqdm", "PIL", "datasets", "evaluate", "peft"}
+)
+_SETUP_PATTERN = re.compile(rb"environ(\[.*\] *=[^=]|\.(setdefault|update|pop)| *\|=)|putenv|dotenv|sys\.path")
+_MAX_IMPORTS = 32
+
+
+def list_early_imports(script: Script) -> list[str]:
+    """Returns names such as ``transformers:Trainer``, from the imports with which the script begins. Stops at the first
+    statement that could change what a later import does, as by setting a variable. Imports nothing."""
+    if (file := find_script_file(script)) is None:
+        return []
+    directory = Path.cwd() if str(script.path) == MODULE_FLAG else file.parent
+    find_files = partial(files_run_by_import, directory)
+    names = list[str]()
+    with suppress(OSError):
+        for name in _iter_leading_imports(parse_statements(file.read_bytes())):
+            module = name.partition(":")[0]
+            package = module.partition(".")[0]
+            if own_files := [*find_files(module)]:
+                if any(_SETUP_PATTERN.search(each.read_bytes()) for each in walk_modules(own_files, find_files)):
+                    break
+            elif package in _EARLY_PACKAGES:
+                names.append(name.removesuffix(":*"))
+            elif package not in _NEUTRAL_PACKAGES and package not in sys.stdlib_module_names:
+                break
+    return names[:_MAX_IMPORTS]
+
+
+def _iter_leading_imports(statements: Sequence[ast.stmt]) -> Iterator[str]:
+    for statement in statements:
+        match statement:
+            case ast.Import(names=aliases):
+                yield from (alias.name for alias in aliases)
+            case ast.ImportFrom(module=str(module), names=aliases, level=0):
+                yield from (f"{module}:{alias.name}" for alias in aliases)
+            case ast.Expr(value=ast.Constant()):  # a docstring
+                pass
+            case _:
+                return
+
+
+def run_early_imports(names: Sequence[str]) -> None:
+    for name in names:
+        with suppress(Exception):  # the script's own import fails in the same way, and the user sees that error
+            resolve_name(name)
