@@ -3,6 +3,9 @@
 1. A machine is admitted once the run's speed without it is measured. That speed is the machine's *baseline*.
 2. The machines with the newest baseline are compared with it. If they do not pay, their ranks move back and they wait.
 3. A waiting machine is tried again after a delay that doubles with each failure.
+
+With ``run.wrap``, machines join without being admitted, and ``tuning_policy.py`` lets slow ones wait. The same rules
+catch the costs that it cannot predict, such as the averages of ``run.barrier()``. Each sample then counts as a step.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
-from paceline.events import MachineStatus
 from paceline.protocol.hosts.run_tuning import (
     RunMeasurement,
     Tuning,
@@ -95,25 +97,27 @@ class StepClock:
 
 
 def is_move_worthwhile(
-    before: Speed, now: Speed, run: RunMeasurement, limits: TuningLimits, *, is_settled: bool
+    before: Speed, now: Speed, run: RunMeasurement, limits: TuningLimits, *, best_progress: float, is_settled: bool
 ) -> bool | None:
     """Compares steps a second, weighted by what a step is worth with its period and codec. Returns None while another
-    period or codec could still make the move pay. ``is_settled``: all measured steps had ``now.tuning``."""
+    period or codec could still make the move pay. ``best_progress``: that figure as it is predicted for the best
+    tuning. ``is_settled``: all measured steps had ``now.tuning``."""
     needed = MIN_SPEED_RATIO * tuning_quality(limits, before.tuning) / before.step_s
     if tuning_quality(limits, now.tuning) / now.step_s >= needed:
         return True
-    num_ranks = sum(len(machine.ranks) for machine in run.machines)
-    if predict_best_progress(run, limits, now.tuning) < needed * num_ranks:
+    if best_progress < needed:
         return False
     change = choose_tuning(run, limits, now.tuning)
-    return False if is_settled and (change is None or change.kind != "faster") else None
+    return False if is_settled and (change is None or change.kind == "milder") else None
 
 
 class MovePolicy:
     """Follows one run. Call ``update`` often, and carry out each change that it returns. Only ``admitted_names`` may
     get ranks."""
 
-    def __init__(self, names: frozenset[str], now_s: float) -> None:
+    def __init__(self, names: frozenset[str], now_s: float, *, has_fixed_ranks: bool = True) -> None:
+        self._has_fixed_ranks = has_fixed_ranks
+        self._is_balanced = False
         self._clock = StepClock()
         self._names = names
         self._starting_names = set(names)  # they have no baseline, and never wait
@@ -139,6 +143,10 @@ class MovePolicy:
         self, ranks: RankLocations, run: RunMeasurement, limits: TuningLimits, tuning: Tuning, now_s: float
     ) -> MoveChange | None:
         self._follow_moves(ranks, now_s)
+        if run.is_balanced != self._is_balanced:
+            self._is_balanced = run.is_balanced
+            self._clock.clear()
+            self._failing_since_s = math.inf
         speed = Speed(step_s, tuning) if (step_s := self._clock.step_s) else None
         baseline = max((self._baseline_by_name[name] for name in ranks.names & {*self._baseline_by_name}), default=None)
         if baseline is not None:
@@ -180,7 +188,7 @@ class MovePolicy:
 
     def _admit(self, ready_names: Collection[str], baseline: _Baseline, now_s: float) -> MoveChange | None:
         due = [name for name in ready_names if self._retry_time_s_by_name.get(name, now_s) <= now_s]
-        new = sorted({*due} - self.admitted_names)
+        new = sorted({*due} - self.admitted_names - self._names)
         self._baseline_by_name |= dict.fromkeys(new, baseline)
         retried = [name for name in new if self._retry_time_s_by_name.pop(name, None) is not None]
         reason = "; ".join(f"{name} is tried again: it may be faster by now" for name in retried)
@@ -202,20 +210,42 @@ class MovePolicy:
         self, names: list[str], baseline: _Baseline, now: Speed, run: RunMeasurement, limits: TuningLimits, now_s: float
     ) -> MoveChange | None:
         before = baseline.speed
-        verdict = is_move_worthwhile(before, now, run, limits, is_settled=self._clock.has_only(now.tuning))
+        best_progress = math.inf
+        if self._has_fixed_ranks and run.machines:
+            best_progress = predict_best_progress(run, limits, now.tuning) / sum(
+                len(each.ranks) for each in run.machines
+            )
+        is_settled = self._clock.has_only(now.tuning)
+        verdict = is_move_worthwhile(before, now, run, limits, best_progress=best_progress, is_settled=is_settled)
         self._paying_since_s = min(self._paying_since_s, now_s) if verdict else self._paying_since_s
         self._failing_since_s = min(self._failing_since_s, now_s) if verdict is False else math.inf
         has_paid = self._paying_since_s + RELAX_S <= self._failing_since_s
-        if now_s < self._failing_since_s + (RELAX_S if has_paid else CONFIRM_S):
+        # With run.wrap, the first measurement includes the regrouping.
+        confirm_s = RELAX_S if has_paid else CONFIRM_S if self._has_fixed_ranks else SPEED_WINDOW_S
+        if now_s < self._failing_since_s + confirm_s:
             return None
         machines = [machine for machine in run.machines if machine.name in names]
-        slow = [each.name for each in machines if MIN_SPEED_RATIO * (each.step_s or 0.0) > before.step_s]
-        machine_by_name = {machine.name: machine for machine in machines}
-        reasons = {
-            name: _explain_waiting(machine_by_name.get(name), before, now, limits, is_slow=name in slow)
-            for name in slow or names
-        }
+        slow = [each for each in machines if MIN_SPEED_RATIO * (each.step_s or 0.0) > before.step_s]
+        text = self._compare_speeds(before, now, limits)
+        if slow and self._has_fixed_ranks:
+            steps = {each.name: format_seconds(each.step_s or 0.0) for each in slow}
+            reasons = {name: f"{text} (it computes a step in {step})" for name, step in steps.items()}
+        else:
+            links = {each.name: f" (it {link})" for each in machines if (link := describe_link(each))}
+            reasons = {name: text + links.get(name, "") for name in names}
         return self._let_wait(reasons, baseline, self._first_start_s + STEP_WINDOW_S + CONFIRM_S, now_s)
+
+    def _compare_speeds(self, before: Speed, now: Speed, limits: TuningLimits) -> str:
+        if self._has_fixed_ranks:
+            text = (
+                f"a step of the run took {format_seconds(before.step_s)} without it, and {format_seconds(now.step_s)}"
+            )
+        else:
+            text = f"the run trained on {1 / before.step_s:,.1f} samples a second without it, and {1 / now.step_s:,.1f}"
+        if now.tuning.doublings <= before.tuning.doublings:
+            return f"{text} with it"
+        period = limits.pace.local_steps << now.tuning.doublings
+        return f"{text} with it, and the links allow an average only every {period} steps"
 
     def _let_wait(self, reasons: dict[str, str], baseline: _Baseline, cost_s: float, now_s: float) -> MoveChange:
         for name in reasons:
@@ -227,16 +257,3 @@ class MovePolicy:
         self._clock.clear()
         lines = "; ".join(f"{name} waits: {reason}" for name, reason in reasons.items())
         return MoveChange(lines, baseline.speed.tuning, reasons)
-
-
-def _explain_waiting(
-    machine: MachineStatus | None, before: Speed, now: Speed, limits: TuningLimits, *, is_slow: bool
-) -> str:
-    text = (
-        f"a step of the run took {format_seconds(before.step_s)} without it, and {format_seconds(now.step_s)} with it"
-    )
-    if now.tuning.doublings > before.tuning.doublings:
-        text += f", and the links allow an average only every {limits.pace.local_steps << now.tuning.doublings} steps"
-    if machine is not None and machine.step_s and is_slow:
-        return f"{text} (it computes a step in {format_seconds(machine.step_s)})"
-    return f"{text} (it {link})" if machine is not None and (link := describe_link(machine)) else text

@@ -1,5 +1,6 @@
 """Decides when ranks of a script for torchrun may move to an invited machine: once it is prepared
-(``machine_preparation.py``). With ``--auto``, ``protocol/hosts/move_policy.py`` must agree, and may move them back."""
+(``machine_preparation.py``). With ``--auto``, ``protocol/hosts/move_policy.py`` must agree, and may move them back.
+For a script with ``run.wrap``, that policy only lets a machine wait which has slowed the run."""
 
 from __future__ import annotations
 
@@ -36,9 +37,14 @@ class MoveGate:
         self._cluster = cluster
         self._ranks = ranks
         self._tuner = tuner
-        self._is_enabled = job.is_ddp_script and job.open
+        self._is_open = job.open
+        self._has_fixed_ranks = job.is_ddp_script
         self._first_tuning = Tuning(0, job.codec)
-        self._policy = MovePolicy(self._names, time.monotonic()) if "pace" in job.auto_options else None
+        self._training_names = self._names
+        self._policy = None
+        if job.open and "pace" in job.auto_options and job.pace.is_synchronous:
+            self._policy = MovePolicy(self._names, time.monotonic(), has_fixed_ranks=job.is_ddp_script)
+        self._num_samples = 0
         self._averages = SimpleQueue[Metric]()
         self.wait_reason_by_name = dict[str, str]()
 
@@ -48,7 +54,7 @@ class MoveGate:
 
     def on_record(self, record: Record) -> None:
         """May be called while ``poll`` runs."""
-        if self._is_enabled and self._policy is not None and isinstance(record, Metric) and not is_after_epoch(record):
+        if self._policy is not None and isinstance(record, Metric) and not is_after_epoch(record):
             self._averages.put(record)
 
     def on_exit(self, exited: WorkerExited) -> None:
@@ -61,9 +67,15 @@ class MoveGate:
 
     def poll(self, launcher: LauncherClient) -> None:
         table = self._cluster.table
-        if not (self._is_enabled and self._cluster.is_table_current):
+        if not (self._is_open and self._cluster.is_table_current):
             return
         invited = [each for each in table.members if each.invitation_id and each.is_staying]
+        if not self._has_fixed_ranks:
+            names = {each.name for each in invited if each.is_connected}
+            waiting_names = {name for name, reason in self._tuner.wait_reason_by_name.items() if reason}
+            if self._policy is not None:
+                self._follow_policy(self._policy, sorted(names - waiting_names), launcher)
+            return
         for member in invited:
             self._update_preparation(member)
         ready = [each for each in invited if each.id in self._prepared_hosts]
@@ -89,10 +101,18 @@ class MoveGate:
         now_s = time.monotonic()
         while not self._averages.empty():
             metric = self._averages.get()
-            policy.add_average(metric.step, metric.time_s, tuner.tuning, now_s)
-        ranks = RankLocations(names=self._names, ready_names=ready_names, is_starting=self._ranks.has_starting_ranks)
-        if len(ranks.names) == 1:  # no link is left that the tuner could measure
-            tuner.return_to(self._first_tuning, launcher)
+            self._num_samples += metric.samples
+            count = metric.step if self._has_fixed_ranks else self._num_samples
+            policy.add_average(count, metric.time_s, tuner.tuning, now_s)
+        if self._has_fixed_ranks:
+            self._training_names = self._names
+            if len(self._names) == 1:  # no link is left that the tuner could measure
+                tuner.return_to(self._first_tuning, launcher)
+        else:  # a new worker counts from its first samples on
+            active_names = {machine.name for machine in tuner.latest_run.machines if machine.samples_per_s}
+            self._training_names = (self._training_names | active_names) & self._names
+        is_starting = self._ranks.has_starting_ranks
+        ranks = RankLocations(names=self._training_names, ready_names=ready_names, is_starting=is_starting)
         if (change := policy.update(ranks, tuner.latest_run, tuner.limits, tuner.tuning, now_s)) is not None:
             self.wait_reason_by_name |= change.wait_reasons
             tuner.return_to(change.tuning or tuner.tuning, launcher)

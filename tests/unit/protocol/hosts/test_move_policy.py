@@ -200,3 +200,22 @@ def test_long_start_returns_rank_but_second_try_waits_longer(start_s: float, exp
     assert run.active == expected
     run.advance(1400)
     assert run.active == ["laptop"]
+
+
+@pytest.mark.parametrize(("samples_per_s", "num_waits"), [(70, 1), (100, 0), (180, 0)])
+def test_machine_of_wrapped_script_waits_if_measured_speed_falls(samples_per_s: int, num_waits: int) -> None:
+    """The steps and the link would let the machine double the speed."""
+    policy = MovePolicy(frozenset(["first"]), 0.0, has_fixed_ranks=False)
+    tuning = Tuning(0, "int8")
+    fields = {"ranks": (0,), "state": "computes", "step_s": 0.1, "send_bytes_per_s": 1e9}
+    run = RunMeasurement(machines=[MachineStatus(name=name, **fields) for name in ("first", "laptop")], size_bytes=1000)
+    num_samples = 0
+    lines = []
+    for now_s in range(90):
+        has_joined = now_s >= 30 and not lines
+        num_samples += samples_per_s if has_joined else 100
+        policy.add_average(num_samples, now_s, tuning, now_s)
+        ranks = RankLocations(names=frozenset(["first", "laptop"][: 1 + has_joined]), ready_names=["laptop"])
+        if change := policy.update(ranks, run, LIMITS, tuning, now_s):
+            lines.append(change.reason.partition(" (")[0])
+    assert lines == ["laptop waits: the run trained on 100.0 samples a second without it, and 70.0 with it"] * num_waits
