@@ -57,6 +57,7 @@ def test_tutorial_matches_output_on_two_machines(start_user) -> None:
     user.machines.hosts[1].plug()
     together.wait_for("has reconnected")
     wait_for_equal_epoch(user, joined)
+    wait_for_equal_epoch(user, joined)  # the first may end before the machine has a batch, and so its variables
     together.press_ctrl_c()
     together.end(130)
     joined.press_ctrl_c()
