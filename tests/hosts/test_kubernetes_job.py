@@ -44,7 +44,8 @@ def job_conditions(cluster: Cluster) -> set[str]:
     return {entry["type"] for entry in cluster.api.request("GET", f"{JOBS}/train")["status"].get("conditions", ())}
 
 
-@pytest.mark.parametrize("lost", [pytest.param(0, marks=pytest.mark.slow), pytest.param(5, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("lost", [0, 5])
 def test_job_survives_lost_node_without_container_restarts(nodes: SlurmNodes, lost: int) -> None:
     cluster = apply_job(nodes, NUM_PODS, "--checkpoint-every=2s", "train.py", f"at:{nodes.shared_directory}")
     cluster.wait(lambda: "has a copy of step" in nodes.logs(0), "the copy of a checkpoint")

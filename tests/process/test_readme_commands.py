@@ -77,7 +77,7 @@ def _shorten(script: str) -> str:
     return script.replace("range(1, 21)", "range(1, 7)")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.no_fork_server
 def test_first_output_matches_tutorial(runner: Runner) -> None:
     """Only numbers differ, and the first epochs may already be better or worse."""
