@@ -50,7 +50,7 @@ from paceline.run.extension_registry import ExtensionRegistry
 from paceline.run.gather import ObjectCollectives
 from paceline.run.store import Store
 from paceline.run.sum_and_mean import all_reduce_mean, all_reduce_sum
-from paceline.run.sums_after_loop import compute_parting_sums
+from paceline.run.sums_after_loop import compute_sums_before_leaving
 from paceline.run.wrapping import WrappedOptimizer
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class Run:
         self._unwrapped_check = UnwrappedCheck(context)
         if self.worker is not None:
             self.worker.runtime.unwrapped_check = self._unwrapped_check
-            self.worker.script_loops.compute_parting_sums = lambda: compute_parting_sums(self)
+            self.worker.script_loops.compute_sums_before_leaving = lambda: compute_sums_before_leaving(self)
         if context is not None:
             report_call_site_on_wakeup(context)
         self._wrapped_models: list[nn.Module] = []

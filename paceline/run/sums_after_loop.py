@@ -34,13 +34,13 @@ _OPERATORS = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.m
 _CONDITIONAL_NODES = (ast.IfExp, ast.BoolOp, ast.Lambda, ast.comprehension)
 
 
-def compute_parting_sums(run: object) -> list[PartingSum]:
+def compute_sums_before_leaving(run: object) -> list[PartingSum]:
     """Returns the values of the known calls, in their order. Call it while the script fetches a batch."""
     loops = enclosing_user_loops()
     if not loops or not loops[0].is_fetching_item():
         return []
     loop = loops[0]
-    before, after = _split_block(loop)
+    before, after = _statements_around_loop(loop)
     variables = loop.frame.f_globals | frame_locals(loop.frame)
     names = {*_iter_accumulated_names(loop.statement)} & {name for each in before for name in _assigned_names(each)}
     totals = {name: variables[name] for name in names if name in variables}
@@ -64,7 +64,7 @@ def compute_parting_sums(run: object) -> list[PartingSum]:
     return sums
 
 
-def _split_block(loop: RunningLoop) -> tuple[Sequence[ast.stmt], Sequence[ast.stmt]]:
+def _statements_around_loop(loop: RunningLoop) -> tuple[Sequence[ast.stmt], Sequence[ast.stmt]]:
     """Returns the statements before and after the loop, at its indentation."""
     statements = code_statements(loop.frame.f_code)
     inner_blocks = [

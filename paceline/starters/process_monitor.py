@@ -103,7 +103,7 @@ class ProcessMonitor(threading.Thread):
         return self._starter.on_start_failure(ended)
 
     def _report_kill(self, ended: ProcessEnded, kill: ProcessKill) -> None:
-        """Tells the launcher of the signal, since a proxy sees only that its link has ended."""
+        """Reports the fatal signal to the launcher. The worker's proxy sees only a closed connection."""
         process = ended.process
         if process.role == "server" or process in self._awaited:
             self._launcher.notify_user(f"{ended.display_name} {kill.description}")

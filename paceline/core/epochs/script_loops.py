@@ -136,7 +136,9 @@ class ScriptLoopTracker:
         self._listener = listener
         self.loaders = ScriptLoaders()
         self.models: list[nn.Module] = []
-        self.compute_parting_sums: Callable[[], list[PartingSum]] = list  # called if the worker leaves within an epoch
+        self.compute_sums_before_leaving: Callable[[], list[PartingSum]] = (
+            list  # called if the worker leaves within an epoch
+        )
         self.script_variables = VariableHooks()  # until ``start_restart_support``
         self.kept_numbers = KeptNumbers(
             runtime.script_state.kept_values,
@@ -409,7 +411,7 @@ class ScriptLoopTracker:
         # A call of its own: a proxy gets the notification above only after later local steps.
         if self._loop_state.is_leaving:
             has_stepped = self._has_stepped_on_last_batch and self._replay_state is ReplayState.OFF
-            sums = self.compute_parting_sums() if has_stepped and self._is_main_loop(loader) else []
+            sums = self.compute_sums_before_leaving() if has_stepped and self._is_main_loop(loader) else []
             self.loop_calls.leave_within_epoch(loader, has_stepped, can_reread, tuple(sums))
 
     def _is_main_loop(self, loader: int) -> bool:

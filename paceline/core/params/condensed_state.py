@@ -1,4 +1,4 @@
-"""Shrinks Adam's state from twice the model to its rows and columns, for a worker that copies it over a network.
+"""Approximates Adam's state by a rank-1 factorization, so that a worker can copy it over a slow network.
 
 The first moment forgets within about ten steps, so the receiver begins with zeros. The second moment sets the size of
 the steps. Its sums over rows and over columns suffice for that, as in Adafactor (Shazeer and Stern 2018).

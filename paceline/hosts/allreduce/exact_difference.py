@@ -24,7 +24,7 @@ def split_into_chunks(vectors: FlatVectors) -> list[torch.Tensor]:
 
 
 def encode_difference(exact: torch.Tensor, approximate: torch.Tensor) -> bytes:
-    difference = exact.view(torch.int32).numpy() - _bits(approximate)
+    difference = exact.view(torch.int32).numpy() - _view_as_int32(approximate)
     zigzag = (difference << 1) ^ (difference >> 31)  # 0, -1, 1, -2 become 0, 1, 2, 3
     compressor = zlib.compressobj(1, strategy=zlib.Z_RLE)
     planes = zigzag.view(np.uint8).reshape(-1, 4).T
@@ -40,14 +40,14 @@ def apply_difference(data: bytes, values: torch.Tensor) -> bool:
         zigzag = np.ascontiguousarray(planes.reshape(4, len(values)).T).view(np.uint32).ravel()
     except (zlib.error, ValueError):
         return False
-    exact = _bits(values) + ((zigzag >> 1) ^ -(zigzag & 1)).view(np.int32)
+    exact = _view_as_int32(values) + ((zigzag >> 1) ^ -(zigzag & 1)).view(np.int32)
     if _crc(exact) != data[:_CRC_BYTES]:
         return False
     values.view(torch.int32).copy_(torch.from_numpy(exact))
     return True
 
 
-def _bits(approximate: torch.Tensor) -> np.ndarray:
+def _view_as_int32(approximate: torch.Tensor) -> np.ndarray:
     return (approximate + 0.0).view(torch.int32).numpy()  # the sum turns -0.0 into 0.0; the two hosts may differ there
 
 

@@ -185,7 +185,8 @@ class PeerLinks:
     def _connect_by_best_route(
         self, addresses: Mapping[int, tuple[str, int]], deadline_s: float, *, skips_mesh: bool
     ) -> None:
-        """``addresses``: those of the lower ranks. Raises HostError, TimeoutError, ValueError."""
+        """Connects as a full mesh if possible, else through the first host. ``addresses``: the listening address of
+        each lower rank. Raises HostError, TimeoutError, ValueError."""
         first_only = dict(sorted(addresses.items())[:1])
         unreachable = self._connect_to_lower_ranks(first_only if skips_mesh else addresses, deadline_s)
         route = Route.ONE_REDUCER if skips_mesh or unreachable is not None else Route.MESH

@@ -12,7 +12,7 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.hosts.allreduce.placement import job_allows_mirrors
 from paceline.protocol.hosts.rpc_methods import RpcCall, RpcMethods
 
-# These calls give the worker new memory, or undo a load of its script.
+# These calls reallocate the worker's parameters, or overwrite weights that its script has loaded.
 _CALLS_THAT_REPLACE_WEIGHTS = (
     RpcMethods.wrap_optimizer,
     RpcMethods.load_checkpoint,
@@ -58,7 +58,7 @@ def find_needed_weights(call: RpcCall, runtime: LocalRuntime) -> NeededWeights:
 
 
 def _is_before_first_batch(runtime: LocalRuntime) -> bool:
-    """True while the worker catches up with a run that trains, or has joined it and has no shard yet."""
+    """True while a new worker replays finished epochs, or has joined the run and waits for its data shard."""
     fast_forward = runtime.components.fast_forward
     if runtime.finished or fast_forward.resume_checkpoint is not None:
         return False

@@ -14,7 +14,7 @@ from pkgutil import resolve_name
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import files_run_by_import, find_script_file, parse_statements, walk_modules
 
-# These read no rank when they are imported, and keep no reference to a function that a worker patches later.
+# Safe to import early: these packages do not read RANK on import, or bind a function that paceline patches later.
 _EARLY_PACKAGES = frozenset({"transformers", "accelerate"})
 # These need not be imported before those. Any other package may have to, as unsloth and comet_ml do.
 _NEUTRAL_PACKAGES = frozenset(

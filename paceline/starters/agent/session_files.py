@@ -30,7 +30,7 @@ def session_start_ns(directory: Path, session_id: str) -> int | None:
 
 
 def has_session_finished(run_directory: Path, host: int, session_id: str) -> bool:
-    """True if this machine's copy of the run has finished since its agent joined this session."""
+    """True if this machine has a summary of the finished run that is newer than the run's last start or resume."""
     start_ns = session_start_ns(agent_directory(run_directory, host), session_id)
     path = run_directory / "summary.json"
     with suppress(OSError):

@@ -34,7 +34,7 @@ def fetch_parts_for_resume(
     num_server_hosts = job.server_hosts if job.servers_apart else 0
     host_by_rank = ssh_hosts.hosts_of_worker_processes(job.hosts or "", num_server_hosts) if is_same_job else []
     known_hosts = [host for text in (earlier_hosts, job.hosts) if text for host in ssh_hosts.parse_worker_hosts(text)]
-    # A worker that starts with the run looks for its parts on its host, and warns by itself if they are missing.
+    # The first workers load their checkpoint files from their own hosts, and warn if these files are missing.
     num_starting = max(job.workers, job.min_hosts or 1)
     errors = fetch_parts(checkpoint.path, known_hosts, log, host_by_rank)
     for error in [*errors, *explain_parts_on_invited_hosts(checkpoint.path, first_rank=num_starting)]:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paceline.protocol.parting_sums import KeptSum, PartingSum, assign_kept_sums
-from paceline.run.sums_after_loop import compute_parting_sums
+from paceline.run.sums_after_loop import compute_sums_before_leaving
 
 SCRIPT = """
 lifetime = 0
@@ -44,7 +44,7 @@ def test_only_totals_of_loop_are_kept(after: str, tmp_path: Path) -> None:
 
     def batches():
         yield from (1, 2)
-        sums.extend(compute_parting_sums(run))
+        sums.extend(compute_sums_before_leaving(run))
         raise SystemExit
 
     (path := tmp_path / "train.py").write_text(SCRIPT.format(after=after))
