@@ -9,7 +9,6 @@ The hosts and the script are those of ``benchmarks.time_to_loss``. ``README.md``
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -21,11 +20,15 @@ from msgspec.structs import replace
 from benchmarks.harness.loss_comparison import model_all_reduce_bits
 from benchmarks.harness.option_types import names, positive
 from benchmarks.harness.shaped_links import shaped_links
-from benchmarks.harness.trial_runner import TrialError, paceline_hosts, prepare_environment, trial_directory
+from benchmarks.harness.trial_runner import (
+    TrialError,
+    missing_requirement,
+    paceline_hosts,
+    prepare_environment,
+    trial_directory,
+)
 from benchmarks.harness.trials import SLOWDOWN_FILE, STEP_LOG, Cluster, Method, Trial
-from benchmarks.workloads.recipes import RECIPES
-from tests.support.hosts.namespaces import unavailable_reason
-from tests.support.hosts.ssh_server import SERVER
+from benchmarks.workloads.recipes import RECIPES, count_parameters
 
 FAULTS = ("link", "host")
 TARGET = 0.95
@@ -34,18 +37,17 @@ _ALL_REDUCE_STEPS = 1.5 * 8 * 91e6 / 100e6 / 3.0  # of the real job, in float32
 _LINK_FACTOR = 10
 _HOST_FACTOR = 3
 _WARMUP_STEPS = 8
-_RUN_START_TEXT = "workers started by SSH"
 _START_TIMEOUT_S = 900.0
 _POLL_INTERVAL_S = 0.2
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    if why := unavailable_reason() or ("" if SERVER else "sshd is not installed (openssh-server)"):
+    if why := missing_requirement():
         print(f"error: {why}", file=sys.stderr)
         return 2
+    count_parameters(options.model)  # downloads the model
     prepare_environment()
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the hosts are removed
     try:
         alone = options.alone or measure(make_trial(options, _NUM_HOSTS - 1), "", options)
         print(f"three machines alone: {alone:.2f} samples/s", flush=True)
@@ -95,10 +97,8 @@ def measure(trial: Trial, fault: str, options: argparse.Namespace) -> float:
                     raise TrialError(f"the run has ended too early, or hangs:\n{log.read_text()[-3000:]}")
                 time.sleep(_POLL_INTERVAL_S)
 
-        wait_until(lambda: _RUN_START_TEXT in log.read_text())
-        run_start_s = time.monotonic()  # earlier steps are those of the trial run
         num_warmup_batches = _WARMUP_STEPS * len(trial.cluster.speeds)
-        wait_until(lambda: len(_read_step_times(directory, run_start_s)) >= num_warmup_batches)
+        wait_until(lambda: len(_read_step_times(directory, 0.0)) >= num_warmup_batches)
         if fault == "link":
             slow = replace(trial.cluster, bits_per_s=trial.cluster.bits_per_s / _LINK_FACTOR)
             hosts.exit_stack.enter_context(shaped_links(hosts.machines.hosts[-1:], slow))

@@ -12,8 +12,6 @@ not repeated. ``README.md`` has the method.
 from __future__ import annotations
 
 import argparse
-import re
-import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
@@ -25,14 +23,11 @@ from msgspec.structs import replace
 
 from benchmarks.harness import fault_costs
 from benchmarks.harness.loss_comparison import ROWS, LossComparison, Row, model_all_reduce_bits
-from benchmarks.harness.loss_report import draw_losses, format_table, group_scores
-from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.loss_report import draw_losses, format_joins, format_table, group_scores
+from benchmarks.harness.option_types import names, positive, rates
 from benchmarks.harness.teams import ROOT
-from benchmarks.harness.trial_runner import TrialError, prepare_environment, run_trial
+from benchmarks.harness.trial_runner import TrialError, missing_requirement, prepare_environment, run_trial
 from benchmarks.harness.trials import Cluster, Outcome, ResultFile, Trial
-from benchmarks.workloads.recipes import RECIPES
-from tests.support.hosts.namespaces import unavailable_reason
-from tests.support.hosts.ssh_server import SERVER
 
 
 class Setting(NamedTuple):
@@ -57,6 +52,7 @@ SETTINGS = SMALL_MODEL_SETTINGS | {
     "100mbit-50ms": Setting((1, 1, 1, 1), batch_ms=3000, num_steps=200, bits_per_s=100e6, round_trip_ms=50),
 }
 PRETRAINED_MODEL_SETTINGS = {"minilm": ["100mbit"], "lora": ["100mbit-50ms"]}
+MODELS = (*PRETRAINED_MODEL_SETTINGS, "transformer", "cnn")
 MODES = {"sync": "sync", "local": "local:64", "async": "async"}
 _MIN_STEPS = 8  # two before each evaluation
 
@@ -67,11 +63,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     fresh_trials = set[Trial]()
 
     def run(trial: Trial) -> Outcome:
-        if trial not in results.outcomes or (options.again and trial.cluster.batch_s and trial not in fresh_trials):
+        if trial not in results.outcomes or (options.again and trial.cluster.is_timed and trial not in fresh_trials):
             results.append(outcome := run_trial(trial, options.timeout))
             fresh_trials.add(trial)
-            described = f"{trial.method.library}, {trial.num_steps} steps, learning rate {trial.lr:g}"
-            print(f"  {described}, seed {trial.seed}: loss {outcome.loss:.3f}", flush=True)
+            print(f"  {trial}: loss {outcome.loss:.3f}", flush=True)
+            if outcome.joins_s:
+                print(f"  {format_joins(outcome)}", flush=True)
             if options.verbose and outcome.output:
                 print(outcome.output, flush=True)
         return results.outcomes[trial]
@@ -95,7 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     add = parser.add_argument
-    add("--models", type=names(RECIPES), default=list(RECIPES), help=f"of {','.join(RECIPES)}")
+    add("--models", type=names(MODELS), default=list(MODELS), help=f"of {','.join(MODELS)}")
     add("--settings", type=names(SETTINGS), help=f"of {','.join(SETTINGS)} (default: those that suit the model)")
     add("--rows", type=names((*ROWS, "trainer")), help=f"of {','.join(ROWS)}; with --faults: paceline,trainer")
     add("--seeds", type=positive(int), default=3, help="runs of each row (default 3)")
@@ -111,6 +108,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--lr", type=positive(float), help="the learning rate of all rows but the machine alone")
     add("--results", type=Path, default=Path(ROOT, ".cache/time_to_loss.jsonl"), help="default %(default)s")
     add("--faults", action="store_true", help="only paceline, with lost machines and a resume; shows what each costs")
+    add("--whole", action="store_true", help="time whole runs of the rivals, and of each of paceline's seeds")
     add("--prepare", action="store_true", help="only the runs that are not timed; the machine may be busy")
     add("--again", action="store_true", help="repeat the timed runs")
     add("--report", action="store_true", help="run nothing, and show the stored results")
@@ -130,16 +128,6 @@ def speeds(text: str) -> tuple[float, ...]:
     return tuple(map(positive(float), text.split(",")))
 
 
-def rates(text: str) -> list[float]:
-    """Returns bits a second."""
-    values = []
-    for rate in text.split(","):
-        if not (match := re.fullmatch(r"([\d.]+)([kmg]?)bit", rate)) or not float(match[1]):
-            raise argparse.ArgumentTypeError(f"{rate!r} is not a rate such as 20mbit")
-        values.append(float(match[1]) * {"": 1, "k": 1e3, "m": 1e6, "g": 1e9}[match[2]])
-    return values
-
-
 def select_rows(options: argparse.Namespace) -> list[Row]:
     if options.faults:
         if not set(options.rows or ()) <= set(fault_costs.ROWS):
@@ -153,7 +141,7 @@ def select_rows(options: argparse.Namespace) -> list[Row]:
         kinds.remove("diloco")
     given = {"paceline": options.paceline, "powersgd": options.powersgd, "diloco": options.diloco}
     modes = [Row("paceline", {"pace": MODES[mode], "codec": "int4"}) for mode in options.modes]
-    return [Row(kind, given.get(kind, {})) for kind in kinds] + modes
+    return [Row(kind, given.get(kind, {}), options.whole and kind not in ("alone", "limit")) for kind in kinds] + modes
 
 
 def select_comparisons(options: argparse.Namespace, run: Callable[[Trial], Outcome]) -> Iterator[LossComparison]:
@@ -177,11 +165,10 @@ def measure(
     comparisons: Sequence[LossComparison], rows: Sequence[Row], results: ResultFile, options: argparse.Namespace
 ) -> int:
     """Returns the exit code. A row that fails does not stop the others."""
-    if why := unavailable_reason() or ("" if SERVER else "sshd is not installed (openssh-server)"):
+    if why := missing_requirement():
         print(f"error: {why}", file=sys.stderr)
         return 2
     prepare_environment()
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the hosts are removed
     exit_code = 0
     for seed, comparison, row in product(range(options.seeds), comparisons, rows):
         print(f"{comparison.title} · seed {seed} · {row}", flush=True)

@@ -20,7 +20,6 @@ MIN_STEPS = 110
 _WARMUP_STEPS = 4
 _WINDOW_STEPS = 20
 _STANDBY = 1  # the only machine that trains through all faults
-_RUN_START_TEXT = "workers started by SSH"
 _POLL_INTERVAL_S = 0.05
 _MAX_WAIT_S = 300.0  # for the steps after one fault
 
@@ -88,8 +87,6 @@ class _FaultyRun:
         self._process = hosts.start_run()
 
     def warm_up(self) -> None:
-        self._wait_until(lambda: _RUN_START_TEXT in (self._directory / "0.log").read_text())
-        (self._directory / STEP_LOG).write_text("")  # it has the steps of the trial run of --auto
         self._wait_for_step(_WARMUP_STEPS)
 
     def measure(self, name: str, cause_fault: Callable[[], object]) -> FaultCost:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
@@ -23,13 +24,22 @@ def model_all_reduce_bits(model: str, codec_name: str, num_hosts: int) -> float:
     return all_reduce_bits(codec.encoded_size_bytes(count) if codec else 4 * count, num_hosts)
 
 
+def constant_method(output: str) -> Method | None:
+    """Reads the pace and codec that ``--auto`` chose from a run's output. Returns None if they changed in the run."""
+    choices = re.findall(r"\bauto  (.*)", output)
+    match = re.match(r"--pace (overlap\S+) --codec (\w+):", choices[0]) if len(choices) == 1 else None
+    return match and Method("paceline", (("codec", match[2]), ("pace", match[1]), ("scale_lr", "auto")))
+
+
 @dataclass(frozen=True)
 class Row:
     kind: str  # one of ROWS
     options: Mapping[str, str]
+    is_timed_whole: bool = False  # True if no time and no loss comes from a cheaper run
 
     def __str__(self) -> str:
-        return " ".join([self.kind, *(f"{name}={value}" for name, value in self.options.items())])
+        options = [f"{name}={value}" for name, value in self.options.items()]
+        return " ".join([self.kind, *options, *["whole"] * self.is_timed_whole])
 
 
 @dataclass(frozen=True)
@@ -56,10 +66,10 @@ class LossComparison:
             curve = [(self._alone_phases(steps).total_s, loss) for steps, loss in self._alone_losses(seed)]
             phases = self._alone_phases(self._num_steps_alone)
             return Score(self.title, str(row), seed, self._script_lr, curve, 1, 1, phases, timed.step_cpu_s, timed.load)
-        if row.kind == "paceline":
-            timed = outcome = self.run(self.paceline_trial(row, seed))
-            phases = self._measured_phases(outcome)
-            curve = [(outcome.times_s[step], loss) for step, loss in outcome.losses[:-1]]
+        if row.kind == "paceline" or row.is_timed_whole:
+            timed, outcome = self._run_paceline(row, seed) if row.kind == "paceline" else self._run_rival(row, seed)
+            phases = self._measured_phases(timed)
+            curve = [(timed.times_s[step], loss) for step, loss in outcome.losses[:-1] if timed.losses]
         else:
             outcome = self._run_untimed(row, seed)
             timed = self._time_few_steps(row)
@@ -79,6 +89,22 @@ class LossComparison:
     def paceline_trial(self, row: Row, seed: int) -> Trial:
         trial = replace(self._trial(self._method(row), self.cluster), lr=self.fixed_lr or self._script_lr, seed=seed)
         return replace(trial, num_evaluations=1) if trial.method.is_open else trial  # its steps are not known before
+
+    def _run_paceline(self, row: Row, seed: int) -> tuple[Outcome, Outcome]:
+        """Returns the run that gives the time, and the one that gives the losses. If the first seed's run has kept the
+        options with which ``--auto`` began, the other seeds need no pauses."""
+        trial = self.paceline_trial(row, seed)
+        if seed and not row.is_timed_whole and not trial.method.is_open:
+            timed = self.run(replace(trial, seed=0))
+            if timed.losses and (method := constant_method(timed.output)):
+                return timed, self.run(replace(trial, method=method, cluster=Cluster((1,) * self._num_hosts)))
+        outcome = self.run(trial)
+        return outcome, outcome
+
+    def _run_rival(self, row: Row, seed: int) -> tuple[Outcome, Outcome]:
+        lr = self.fixed_lr or self._run_untimed(row, 0).trial.lr
+        outcome = self.run(replace(self._trial(self._method(row), self.cluster), lr=lr, seed=seed))
+        return outcome, outcome
 
     def seconds_alone(self, loss: float, seed: int) -> float:
         return self._alone_phases(self._steps_alone(loss, seed)).total_s
@@ -189,7 +215,7 @@ class LossComparison:
     def _method(self, row: Row) -> Method:
         options: dict[str, object] = {}
         if row.kind == "powersgd":
-            options = {"rank": 2}
+            options = {"rank": 8}
         elif row.kind == "diloco":
             delay = math.ceil(self._all_reduce_batches("none") / _DILOCO_FRAGMENTS)
             delay += round(2 * (self._num_hosts - 1) * self.cluster.round_trip_s / self.cluster.batch_s)  # the ring
@@ -197,5 +223,6 @@ class LossComparison:
             options |= {"alpha": 0.5, "outer_lr": 1, "momentum": 0.5}
         elif row.kind == "paceline" and len(set(self.cluster.speeds)) > 1:
             options = {"balance": 1} if row.options.get("pace", "").startswith(("sync", "local", "overlap")) else {}
-        library = {"defaults": "paceline", "powersgd": "ddp"}.get(row.kind, row.kind)
-        return Method(library, tuple(sorted((name, str(value)) for name, value in {**options, **row.options}.items())))
+        library = {"defaults": "paceline", "trainer": "paceline", "powersgd": "ddp"}.get(row.kind, row.kind)
+        pairs = sorted((name, str(value)) for name, value in {**options, **row.options}.items())
+        return Method(library, tuple(pairs), uses_trainer=row.kind == "trainer")

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
 from msgspec.structs import astuple
 
-from benchmarks.harness.trials import Score
+from benchmarks.harness.trials import Outcome, Score
 
 _STYLES = {  # label, colour, line
     "alone": ("the fastest machine alone", "black", "o-"),
@@ -34,7 +35,7 @@ def format_table(rows: Mapping[str, Sequence[Score]]) -> str:
     titles += ["start", "batches", "rest of the steps", "evaluations", "end", "CPU seconds a step", "load"]
     lines = [titles, ["---"] * len(titles)]
     for row, scores in _fastest_first(rows):
-        cells = [row, _format_range([s.speedup for s in scores]), _format_range([s.steps_speedup for s in scores])]
+        cells = [row, format_range([s.speedup for s in scores]), format_range([s.steps_speedup for s in scores])]
         cells += [str(len(scores)), ", ".join(sorted({f"{score.lr:g}" for score in scores}))]
         curve = _median_curve(scores)
         cells += [f"{curve[-1][1]:.3f}", f"{curve[-1][0]:.0f}"] if curve else ["diverged", ""]
@@ -44,8 +45,16 @@ def format_table(rows: Mapping[str, Sequence[Score]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-def _format_range(values: Sequence[float]) -> str:
-    return f"{median(values):.2f}" + (f" ({min(values):.2f} to {max(values):.2f})" if len(values) > 1 else "")
+def format_joins(outcome: Outcome) -> str:
+    steps_s = [end_s - start_s for start_s, end_s in pairwise(outcome.times_s[:-1])]
+    joins = ", ".join(f"{seconds:.0f}" for seconds in outcome.joins_s)
+    longest = f"the first machine's longest step took {max(steps_s):.1f} s, and its median {median(steps_s):.1f} s"
+    return f"the invited machines trained {joins} s after their commands; {longest}"
+
+
+def format_range(values: Sequence[float], digits: int = 2) -> str:
+    middle, lowest, highest = (f"{pick(values):.{digits}f}" for pick in (median, min, max))
+    return f"{middle} ({lowest} to {highest})" if len(values) > 1 else middle
 
 
 def draw_losses(title: str, rows: Mapping[str, Sequence[Score]], path: Path) -> None:

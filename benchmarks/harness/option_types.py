@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Callable, Iterable
 
 
@@ -30,3 +31,13 @@ def positive(kind: type[int] | type[float]) -> Callable[[str], float]:
 
     read.__name__ = kind.__name__  # what argparse calls it when kind() refuses
     return read
+
+
+def rates(text: str) -> list[float]:
+    """Returns bits a second."""
+    values = []
+    for rate in text.split(","):
+        if not (match := re.fullmatch(r"([\d.]+)([kmg]?)bit", rate)) or not float(match[1]):
+            raise argparse.ArgumentTypeError(f"{rate!r} is not a rate such as 20mbit")
+        values.append(float(match[1]) * {"": 1, "k": 1e3, "m": 1e6, "g": 1e9}[match[2]])
+    return values

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -20,14 +21,15 @@ from torch.nn.utils import vector_to_parameters
 
 from benchmarks.harness.shaped_links import shaped_links
 from benchmarks.harness.teams import ROOT
-from benchmarks.harness.trials import DIVERGED_LOSS, Outcome, Trial
+from benchmarks.harness.trials import DIVERGED_LOSS, Cluster, Outcome, Trial
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
 from benchmarks.workloads.trial_steps import sleep_until
+from paceline.system.allocator import malloc_environment
 from tests.support.hosts.machines import Machines, start_machines
-from tests.support.hosts.namespaces import Host, some_hosts
+from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
 from tests.support.processes import fork_server
 
-_SCRIPT = "benchmarks.workloads.timed_training"
 _SCORED_BATCH_SIZE = 64
 _JOIN_WINDOW_S = 60.0
 
@@ -39,6 +41,12 @@ class TrialError(Exception):
 class _Launch(NamedTuple):
     processes: list[subprocess.Popen[bytes]]
     time_s: float
+    join_times_s: Sequence[float] = ()
+
+
+def missing_requirement() -> str:
+    """Returns why no trial can run on this machine, or ""."""
+    return unavailable_reason() or ("" if SERVER else "sshd is not installed (openssh-server)")
 
 
 def prepare_environment() -> None:
@@ -50,13 +58,14 @@ def prepare_environment() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # else every start would compile the libraries
     torch.set_num_threads(1)
     fork_server.install()
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the hosts are removed
 
 
 def run_trial(trial: Trial, timeout_s: float) -> Outcome:
     """The outcome's steps begin with those of the earliest worker, and end with those of the latest."""
     with trial_directory(trial) as directory:
         with (_run_paceline if trial.method.library == "paceline" else _run_ranks)(trial, directory) as launch:
-            processes, launch_s = launch
+            processes, launch_s, join_times_s = launch
             _wait(processes, directory, timeout_s)
             total_s = time.monotonic() - launch_s
         losses = [] if (directory / "diverged").exists() else score_weights(trial, directory)
@@ -70,14 +79,17 @@ def run_trial(trial: Trial, timeout_s: float) -> Outcome:
     last_s = max(outcome.times_s[-1] for outcome in outcomes)
     times_s = [round(time_s - launch_s, 4) for time_s in (first_s, *outcomes[0].times_s[1:-1], last_s)]
     step_cpu_s = max(outcome.step_cpu_s for outcome in outcomes)
-    return Outcome(trial, losses, times_s, outcomes[0].evaluations_s, total_s, step_cpu_s, outcomes[0].load, output)
+    first_steps_s = sorted(outcome.times_s[0] for outcome in outcomes[1:])
+    joins_s = [step_s - join_s for step_s, join_s in zip(first_steps_s, join_times_s, strict=False)]
+    first = outcomes[0]
+    return Outcome(trial, losses, times_s, first.evaluations_s, total_s, step_cpu_s, first.load, output, joins_s)
 
 
 @contextmanager
 def trial_directory(trial: Trial) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="time-to-loss-", ignore_cleanup_errors=True) as name, ExitStack() as stack:
         Path(name, "trial.json").write_bytes(msgspec.json.encode(trial))
-        if trial.cluster.batch_s:
+        if trial.cluster.is_timed:
             stack.enter_context(fork_server.bypassed())
         yield Path(name)
 
@@ -108,25 +120,23 @@ class PacelineHosts:
 
     def start_run(self) -> subprocess.Popen[bytes]:
         hosts = ",".join(["localhost", *(host.address for host in self.machines.hosts[1:])])
-        script = Path(ROOT, *_SCRIPT.split(".")).with_suffix(".py")
-        kind = "wrap"
-        if self.trial.method.library == "trainer":
-            script, kind = script.with_stem("timed_trainer"), "ddp"
+        script = Path(ROOT, *self.trial.method.module.split(".")).with_suffix(".py")
+        kind = "ddp" if self.trial.method.uses_trainer else "wrap"
         options = {f"PACELINE_{name.upper()}": value for name, value in self.trial.method.options}
         where = () if self.trial.method.is_open else ("--hosts", hosts)
         return self.start("run", *where, "--script-kind", kind, str(script), str(self.directory), **options)
 
-    def join_others(self) -> list[subprocess.Popen[bytes]]:
-        """Invites the other machines at even intervals of the first minute, and returns their commands."""
+    def join_others(self) -> dict[float, subprocess.Popen[bytes]]:
+        """Invites the other machines at even intervals of the first minute. Returns their commands by start time."""
         start_s = time.monotonic()
         num_hosts = len(self.machines.hosts)
         self.machines.wait(lambda: "paceline invite" in (self.directory / "0.log").read_text(), "the open run")
-        processes = []
+        processes = {}
         for machine in range(1, num_hosts):
             sleep_until(start_s + _JOIN_WINDOW_S * machine / num_hosts)
             invitation = self.machines.shared_directory / f"invitation-{machine}"
             invitation.write_text(self.machines.paceline(0, "invite").end().out)
-            processes.append(self._start_on(machine, "join", "--yes", "--invitation", str(invitation)))
+            processes[time.monotonic()] = self._start_on(machine, "join", "--yes", "--invitation", str(invitation))
         return processes
 
     def start(self, *arguments: str, **variables: str) -> subprocess.Popen[bytes]:
@@ -143,42 +153,58 @@ class PacelineHosts:
 
 @contextmanager
 def paceline_hosts(trial: Trial, directory: Path) -> Iterator[PacelineHosts]:
-    variables = "OMP_NUM_THREADS PYTHONPATH HF_HOME HF_HUB_OFFLINE TOKENIZERS_PARALLELISM"
+    """Machines that are reached by SSH have the pretrained model already. Invited ones must fetch it."""
+    variables = "OMP_NUM_THREADS PYTHONPATH HF_HUB_OFFLINE TOKENIZERS_PARALLELISM"
     num_hosts = len(trial.cluster.speeds)
     guests: dict[int, dict[int, int]] = {machine: {} for machine in range(1, num_hosts) if trial.method.is_open}
     if guests and trial.cluster.round_trip_s:
         raise TrialError("machines behind NAT cannot be given a latency")
+    prefixes = _pinning_prefixes(trial.cluster)
     with (
-        start_machines(num_hosts, directory, variables=variables, nat=guests, without_sshd=guests) as machines,
+        start_machines(
+            num_hosts, directory, variables=variables, cgroup_prefixes=prefixes, nat=guests, without_sshd=guests
+        ) as machines,
         shaped_links(machines.public_hosts, trial.cluster),
         ExitStack() as exit_stack,
     ):
+        for cache in machines.caches[: 1 if guests else None]:
+            _copy_pretrained_model(RECIPES[trial.model].pretrained_name, cache)
         yield PacelineHosts(machines, trial, directory, exit_stack)
+
+
+def _pinning_prefixes(cluster: Cluster) -> list[tuple[str, ...]]:
+    return [("taskset", "--cpu-list", str(core)) for core in cluster.cores]
+
+
+def _copy_pretrained_model(name: str, cache: Path) -> None:
+    if name:
+        folder = Path("hub", f"models--{name.replace('/', '--')}")
+        shutil.copytree(Path(os.environ["HF_HOME"], folder), cache / "huggingface" / folder, symlinks=True)
 
 
 @contextmanager
 def _run_paceline(trial: Trial, directory: Path) -> Iterator[_Launch]:
     with paceline_hosts(trial, directory) as hosts:
-        launch = _Launch([hosts.start_run()], time.monotonic())
-        if trial.method.is_open:
-            launch.processes.extend(hosts.join_others())
-        yield launch
+        first = hosts.start_run()
+        start_s = time.monotonic()
+        joins = hosts.join_others() if trial.method.is_open else {}
+        yield _Launch([first, *joins.values()], start_s, [*joins])
 
 
 @contextmanager
 def _run_ranks(trial: Trial, directory: Path) -> Iterator[_Launch]:
     cluster = trial.cluster
-    with some_hosts(len(cluster.speeds)) as hosts, shaped_links(hosts, cluster):
+    with some_hosts(len(cluster.speeds), _pinning_prefixes(cluster)) as hosts, shaped_links(hosts, cluster):
         workers = []
         try:
             for rank in range(len(hosts)):
-                workers.append(_start_worker(hosts, rank, directory))
+                workers.append(_start_worker(trial, hosts, rank, directory))
             yield _Launch(workers, time.monotonic())
         finally:
             _kill_processes(workers, hosts)
 
 
-def _start_worker(hosts: Sequence[Host], rank: int, directory: Path) -> subprocess.Popen[bytes]:
+def _start_worker(trial: Trial, hosts: Sequence[Host], rank: int, directory: Path) -> subprocess.Popen[bytes]:
     variables = {
         "RANK": rank,
         "WORLD_SIZE": len(hosts),
@@ -188,8 +214,10 @@ def _start_worker(hosts: Sequence[Host], rank: int, directory: Path) -> subproce
         "HOST_ADDRESS": hosts[rank].address,
         "GLOO_SOCKET_IFNAME": hosts[rank].interface,
     }
-    environment = os.environ | {name: str(value) for name, value in variables.items()}
-    command = [*hosts[rank].exec_prefix, sys.executable, "-m", _SCRIPT, str(directory)]
+    is_plain_python = trial.method.library == "alone"
+    environment = os.environ | {name: str(value) for name, value in variables.items() if not is_plain_python}
+    environment |= malloc_environment(environment)  # as paceline's workers have it
+    command = [*hosts[rank].exec_prefix, sys.executable, "-m", trial.method.module, str(directory)]
     with (directory / f"{rank}.log").open("wb") as log:
         return subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
 

@@ -19,11 +19,21 @@ class Cluster(Struct, frozen=True):
     batch_s: float = 0.0  # of the fastest machine, for a batch of the script
     bits_per_s: float = 0.0
     round_trip_s: float = 0.0
+    cores: tuple[int, ...] = ()  # the one to which each machine is pinned; by default, they share all
+
+    @property
+    def is_timed(self) -> bool:
+        return bool(self.batch_s or self.cores)
 
 
 class Method(Struct, frozen=True):
-    library: str  # alone, paceline, trainer (under paceline), ddp or diloco
+    library: str  # alone, paceline, ddp or diloco
     options: tuple[tuple[str, str], ...] = ()
+    uses_trainer: bool = False  # True for the script with Transformers' Trainer, which runs alone or under paceline
+
+    @property
+    def module(self) -> str:
+        return f"benchmarks.workloads.{'timed_trainer' if self.uses_trainer else 'timed_training'}"
 
     @property
     def is_open(self) -> bool:
@@ -43,6 +53,10 @@ class Trial(Struct, frozen=True):
     seed: int
     num_evaluations: int = 1
 
+    def __str__(self) -> str:
+        script = " with the Trainer" if self.method.uses_trainer else ""
+        return f"{self.method.library}{script}, {self.num_steps} steps, learning rate {self.lr:g}, seed {self.seed}"
+
 
 class Outcome(Struct, frozen=True, tag=True):
     """Times count from the command."""
@@ -55,6 +69,7 @@ class Outcome(Struct, frozen=True, tag=True):
     step_cpu_s: float = 0.0  # of all threads of the busiest worker
     load: float = 0.0  # the share of the cores that all programs used during the steps
     output: str = ""  # of paceline's commands
+    joins_s: list[float] = []  # for each invited machine, from its ``paceline join`` to the start of its first step
 
     @property
     def loss(self) -> float:

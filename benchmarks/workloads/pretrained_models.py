@@ -1,9 +1,10 @@
-"""Two pretrained models that learn which package of the standard library a line of source is from, with their data."""
+"""Two pretrained models that learn which package of the standard library a piece of source is from, with their data."""
 
 from __future__ import annotations
 
 import random
 import sysconfig
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,11 @@ _PACKAGES = (
     *("asyncio", "email", "encodings", "http", "idlelib", "importlib"),
     *("logging", "multiprocessing", "tkinter", "unittest", "urllib", "xml"),
 )
-_MAX_LINES_PER_PACKAGE = 1200
+_MAX_TEXTS_PER_PACKAGE = 1200
 _MIN_LINE_LENGTH = 30
-_NUM_TOKENS = 16
+_LINE_TOKENS = 16
+_PASSAGE_LINES = 4
+_PASSAGE_TOKENS = 64
 _NUM_HELD_OUT = 1024
 _PADDING = 0
 
@@ -57,21 +60,40 @@ def _load_classifier(name: str) -> Any:
 
 def draw_lines(model_name: str, num_samples: int) -> tuple[Tensor, Tensor]:
     """Returns random rows to train on, which repeat only once all are used, and fixed held-out ones."""
+    return _draw_rows(model_name, num_samples, _long_lines, _LINE_TOKENS)
+
+
+def draw_passages(model_name: str, num_samples: int) -> tuple[Tensor, Tensor]:
+    """Like ``draw_lines``, but a row has several consecutive lines."""
+    return _draw_rows(model_name, num_samples, _passages, _PASSAGE_TOKENS)
+
+
+def _long_lines(source: str) -> list[str]:
+    return [line for line in map(str.strip, source.splitlines()) if len(line) > _MIN_LINE_LENGTH]
+
+
+def _passages(source: str) -> list[str]:
+    lines = _long_lines(source)
+    return [" ".join(lines[start : start + _PASSAGE_LINES]) for start in range(0, len(lines), _PASSAGE_LINES)]
+
+
+def _draw_rows(
+    model_name: str, num_samples: int, split: Callable[[str], list[str]], num_tokens: int
+) -> tuple[Tensor, Tensor]:
     from transformers import AutoTokenizer
 
     library = Path(sysconfig.get_paths()["stdlib"])
     labelled = []
     for label, package in enumerate(_PACKAGES):
-        texts = (path.read_text(errors="ignore") for path in (library / package).rglob("*.py"))
-        stripped = {line.strip() for text in texts for line in text.splitlines()}
-        lines = sorted(line for line in stripped if len(line) > _MIN_LINE_LENGTH)
-        labelled += [(line, label) for line in random.Random(0).sample(lines, min(len(lines), _MAX_LINES_PER_PACKAGE))]
+        sources = (path.read_text(errors="ignore") for path in (library / package).rglob("*.py"))
+        texts = sorted({text for source in sources for text in split(source)})
+        labelled += [(text, label) for text in random.Random(0).sample(texts, min(len(texts), _MAX_TEXTS_PER_PACKAGE))]
     random.Random(0).shuffle(labelled)
     tokenizer = AutoTokenizer.from_pretrained(model_name)
-    encoded = tokenizer([line for line, _ in labelled], truncation=True, max_length=_NUM_TOKENS).input_ids
+    encoded = tokenizer([text for text, _ in labelled], truncation=True, max_length=num_tokens).input_ids
     rows = torch.tensor(
         [
-            [*tokens, *[_PADDING] * (_NUM_TOKENS - len(tokens)), label]
+            [*tokens, *[_PADDING] * (num_tokens - len(tokens)), label]
             for tokens, (_, label) in zip(encoded, labelled, strict=True)
         ]
     )

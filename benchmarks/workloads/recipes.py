@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from benchmarks.workloads.byte_models import AttentionBlock, ByteModel, ConvolutionBlock, draw_windows
-from benchmarks.workloads.pretrained_models import DISTILGPT2, MINILM, draw_lines, make_lora, make_minilm
+from benchmarks.workloads.pretrained_models import DISTILGPT2, MINILM, draw_lines, draw_passages, make_lora, make_minilm
 
 
 class Recipe(NamedTuple):
@@ -19,11 +19,13 @@ class Recipe(NamedTuple):
     draw_samples: Callable[[int], tuple[Tensor, Tensor]]  # so many to train on, and the held-out ones
     batch_size: int
     first_lr: float  # where the search of the machine alone starts
+    pretrained_name: str = ""
 
 
 RECIPES = {
-    "minilm": Recipe(make_minilm, optim.AdamW, partial(draw_lines, MINILM), 8, 2e-4),
-    "lora": Recipe(make_lora, optim.AdamW, partial(draw_lines, DISTILGPT2), 8, 4e-3),
+    "minilm": Recipe(make_minilm, optim.AdamW, partial(draw_lines, MINILM), 8, 2e-4, MINILM),
+    "minilm-passages": Recipe(make_minilm, optim.AdamW, partial(draw_passages, MINILM), 16, 4e-4, MINILM),
+    "lora": Recipe(make_lora, optim.AdamW, partial(draw_lines, DISTILGPT2), 8, 4e-3, DISTILGPT2),
     "transformer": Recipe(
         partial(ByteModel, AttentionBlock, 64, 2),
         partial(optim.AdamW, betas=(0.9, 0.95), fused=True),

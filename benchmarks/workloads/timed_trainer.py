@@ -18,7 +18,7 @@ import torch
 import transformers
 from torch.optim.lr_scheduler import LambdaLR
 
-from benchmarks.harness.trials import Trial
+from benchmarks.harness.trials import Cluster, Outcome, Trial
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
 from benchmarks.workloads.trial_steps import log_step, lr_factor, save_weights
 
@@ -32,20 +32,18 @@ def main(directory: Path) -> None:
     samples, _ = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))
     optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr)
     scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, trial.num_steps))
-    batch_s = trial.cluster.batch_s * max(speeds) / speeds[int(platform.node().removeprefix("host"))]
+    times_s = []
 
     class StretchedTrainer(library.Trainer):  # type: ignore[misc]
         def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
             return model(inputs["rows"])
 
         def training_step(self, *args: Any) -> Any:
+            times_s.append(time.monotonic())
             start_s = time.thread_time()
             loss = super().training_step(*args)
-            pause_s = max(batch_s - (time.thread_time() - start_s), 0.0)
-            descriptor = os.open(directory / f"{platform.node()}.lock", os.O_RDONLY | os.O_CREAT)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            time.sleep(pause_s)
-            os.close(descriptor)
+            if trial.cluster.batch_s:
+                _pause(trial.cluster, directory, time.thread_time() - start_s)
             log_step(directory, self.state.global_step + 1)
             return loss
 
@@ -62,7 +60,17 @@ def main(directory: Path) -> None:
     )
     rows = [{"rows": row} for row in samples]
     StretchedTrainer(model, arguments, train_dataset=rows, optimizers=(optimizer, scheduler)).train()
+    outcome = Outcome(trial, [], [*times_s, time.monotonic()], [0.0], 0.0)
     save_weights(model, arguments.process_index, directory / f"{trial.num_steps}.weights")
+    (directory / f"{arguments.process_index}.json").write_bytes(msgspec.json.encode(outcome))
+
+
+def _pause(cluster: Cluster, directory: Path, computed_s: float) -> None:
+    batch_s = cluster.batch_s * max(cluster.speeds) / cluster.speeds[int(platform.node().removeprefix("host"))]
+    descriptor = os.open(directory / f"{platform.node()}.lock", os.O_RDONLY | os.O_CREAT)
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    time.sleep(max(batch_s - computed_s, 0.0))
+    os.close(descriptor)
 
 
 if __name__ == "__main__":

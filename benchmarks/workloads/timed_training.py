@@ -34,7 +34,7 @@ _FORWARD_FRACTION = 1 / 3  # of a batch's time
 def main(directory: Path) -> None:
     trial = msgspec.json.decode((directory / "trial.json").read_bytes(), type=Trial)
     recipe, speeds = RECIPES[trial.model], trial.cluster.speeds
-    is_timed = trial.cluster.batch_s > 0
+    is_timed = trial.cluster.is_timed
     torch.manual_seed(trial.seed)
     model = recipe.model()
     samples, held_out = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))

@@ -6,8 +6,10 @@ import math
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from benchmarks.harness.loss_comparison import LossComparison, Row
+from benchmarks import two_hosts
+from benchmarks.harness.loss_comparison import LossComparison, Row, constant_method
 from benchmarks.harness.speedup_arithmetic import search_lr, steps_to_reach
 from benchmarks.harness.trials import Cluster, Method, Outcome, ResultFile, Trial
 
@@ -66,6 +68,32 @@ def test_paceline_gets_rate_of_machine_alone_without_search() -> None:
     )
     comparison.score(Row("paceline", {}), seed=0)
     assert [trial.lr for trial in trials if trial.method.library == "paceline"] == [0.8]
+
+
+FIRST_CHOICE = "auto  --pace overlap:4:1 --codec int8: the run measures its machines and links while it trains\n"
+
+
+def test_further_seeds_need_no_pauses_only_if_auto_has_kept_first_choice() -> None:
+    options = (("codec", "int8"), ("pace", "overlap:4:1"), ("scale_lr", "auto"))
+    assert constant_method(f"{FIRST_CHOICE}done in 12:00\n") == Method("paceline", options)
+    assert constant_method(f"{FIRST_CHOICE}07:21:15 auto  averages every 8 steps with int8\n") is None
+    assert constant_method("done in 12:00\n") is None
+
+
+def test_two_hosts_are_compared_with_steps_that_one_host_needs_for_their_loss(tmp_path: Path) -> None:
+    """In ``outcome_by_formula``, two hosts need as many steps as one for a loss, so they gain no time."""
+    results = ResultFile(tmp_path / "results")
+    plain = Trial(two_hosts.MODEL, Method("alone"), Cluster((1,)), 400, 16, 0.1, 0)
+    both = Method("paceline", (("auto", "1"),)), Cluster((1, 1), bits_per_s=1e8, cores=(0, 1))
+    for trial in (
+        replace(plain, num_steps=200),
+        replace(plain, cluster=Cluster((1,), cores=(0,))),
+        replace(plain, method=Method("alone", uses_trainer=True), cluster=Cluster((1,), cores=(1,))),
+        replace(plain, method=both[0], cluster=both[1], num_steps=200),
+    ):
+        results.append(outcome_by_formula(trial))
+    result = two_hosts.Comparison(results, (0, 1), 0.1, is_verbose=False).compare(400, "wrap", 1e8, seed=0)
+    assert (result.same_samples_speedup, result.same_loss_speedup) == pytest.approx((915 / 515, 1))
 
 
 def test_result_file_keeps_latest_outcome_of_trial(tmp_path: Path) -> None:
