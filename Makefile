@@ -76,9 +76,6 @@ hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, 
 acceptance: $(LIBRARIES) ## the real commands with default options, on one to five virtual machines (root, sshd, nft)
 	@$(PYTEST) --numprocesses 4 --no-fork-server -m "" tests/acceptance $(ARGS)
 
-programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
-	@$(PYTEST) --numprocesses $(CORES) -m "" tests/process/ddp/test_programs.py $(ARGS)
-
 combinations: $(READY) ## every pair of a kind of script, a pace, hosts, a loop and a fault; several hosts need root
 	@$(PYTEST) --numprocesses $(CORES) -m "" tests/combinations $(ARGS)
 
@@ -93,6 +90,15 @@ MAKE_OVERLAY = $(BIN)/python -m venv --clear --without-pip $(1); \
 	  > "$$(echo $(1)/lib/python*/site-packages)/pinned.pth"
 TRACKERS := .cache/trackers
 NEWEST := .cache/newest
+PROGRAMS := .cache/programs
+
+# Not in .venv, where Transformers and PEFT would import bitsandbytes and torchao in every test. The last two packages
+# come without their dependencies for images, text and downloads.
+programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
+	@$(call MAKE_OVERLAY,$(PROGRAMS))
+	@$(PROGRAMS)/bin/python -m pip install -qq --no-compile -c constraints.txt -e '.[test-programs]'
+	@$(PROGRAMS)/bin/python -m pip install -qq --no-compile -c constraints.txt --no-deps fastai torchtune
+	@$(PROGRAMS)/bin/python -m pytest --numprocesses $(CORES) --dist worksteal -m "" tests/process/ddp/test_programs.py $(ARGS)
 
 # Not in .venv, where other libraries would find the trackers and log to them in later tests.
 trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflow and Trackio

@@ -5,8 +5,10 @@ PacelineError                1   any other error
 ├── UsageError               2   a wrong option or argument
 ├── ConfigError              3   a config file, data or a model that cannot be used as it is
 │   ├── UnshareableStateError  3   an optimizer's state does not fit into shared memory
+│   ├── UnsupportedStepError   3   a step needs torch's own process groups
 │   └── ReplayError          3   a restarted script cannot repeat its steps
-│       └── SkipError        3   a restarted script cannot continue from its snapshot
+│       ├── SkipError        3   a restarted script cannot continue from its snapshot
+│       └── LocalRankError   3   a script on another machine takes LOCAL_RANK for its rank
 ├── HostError                4   the machine lacks something: memory, a port, a kernel feature
 ├── WorkersLost              5   fewer workers are left than the run needs
 │   ├── NotBack              5   a worker on another machine was lost and did not reconnect in time
@@ -109,6 +111,7 @@ class ScriptError(PacelineError):
     """``remote_host``: the machine on which the script has failed, unless that is the coordinator's."""
 
     fails_with_any_settings = False  # True if the settings of a trial run cannot have caused the error
+    missing_path = ""  # a file or folder of this machine that the script has missed on the other one
 
     def __init__(self, what: str, *, traceback: str = "", remote_host: str = "", **fields: Any) -> None:
         super().__init__(what, **fields)
@@ -124,6 +127,10 @@ class ConfigError(PacelineError):
     exit_code = 3
 
 
+class UnsupportedStepError(ConfigError):
+    pass
+
+
 class UnshareableStateError(ConfigError):
     pass
 
@@ -134,6 +141,10 @@ class ReplayError(ConfigError):
 
 class SkipError(ReplayError):
     """A restarted script cannot continue from its snapshot. Ends only this worker, whose replacement skips no step."""
+
+
+class LocalRankError(ReplayError):
+    """Ends only this worker, whose replacement gets the ``LOCAL_RANK`` that it had on its first machine."""
 
 
 class HostError(PacelineError):

@@ -24,6 +24,8 @@ _VIRTUAL_INTERFACE_PREFIXES = (
     "kube",
     "cilium",
 )
+# A VPN often takes the default route, while the user's other machines are on the local network.
+_VPN_INTERFACE_PREFIXES = ("tun", "wg", "nordlynx", "proton", "cscotun", "gpd")
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,8 @@ def choose_address(
     """Chooses the IP address at which other hosts reach this machine. Raises HostError if none matches ``requested``.
 
     ``requested`` is an interface's name, an address, or a network such as ``10.0.0.0/8``. Without it, the interface of
-    the default route is chosen, or else the fastest one that is up. IPv4 addresses are preferred.
+    the default route is chosen, or else the fastest one that is up. IPv4 addresses are preferred. A VPN is chosen only
+    if there is no other interface.
     """
     candidates = [
         (interface, address)
@@ -66,6 +69,7 @@ def choose_address(
         if interface.is_up and not interface.name.startswith(_VIRTUAL_INTERFACE_PREFIXES)
         if _address_sort_key(address) < _LINK_LOCAL_RANK and not ipaddress.ip_address(address).is_loopback
     ]
+    reachable = [pair for pair in reachable if not pair[0].name.startswith(_VPN_INTERFACE_PREFIXES)] or reachable
     for interface, address in reachable:
         if interface.name == default_route:
             return AdvertisedAddress(address, interface.name, f"{interface.name} has the default route")

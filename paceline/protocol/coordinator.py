@@ -39,14 +39,15 @@ NEVER_WRAPPED_WARNING = format_warning(
     "    model, optimizer, loader = run.wrap(model, optimizer, loader)",
 )
 NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline has no model to save"
-_FAILED_AFTER_MOVE = (
-    "FailedAfterMove"  # replaces the class of a rank's first error on the machine to which it has moved
-)
+# Replaces the class of a rank's first error on the machine to which it has moved.
+_FAILED_AFTER_MOVE = "FailedAfterMove"
 _REMOVED = "Removed"  # the error class of a worker that is killed because it must leave at once
-_RETRIED_ERRORS = ("WorkersLost", "SkipError", "Poisoned")
+_FALLBACK_ERRORS = ("SkipError", "LocalRankError")  # the next process avoids the cause
+_RETRIED_ERRORS = ("WorkersLost", "Poisoned", *_FALLBACK_ERRORS)
 _OUTCOME_BY_ERROR_CLASS = {
     "WorkersLost": "its place is kept",  # a worker on another host was lost; its host may come back
     "SkipError": "it starts again, and this time replays all steps",
+    "LocalRankError": "it starts again, with the LOCAL_RANK of its first machine",
 }
 
 
@@ -309,7 +310,7 @@ class Coordinator:
 
         A proxy reports its worker's error, and then that the script has exited. The user is shown the first report.
         """
-        if worker.failure is not None and worker.failure.error_class in ("SkipError", _FAILED_AFTER_MOVE):
+        if worker.failure is not None and worker.failure.error_class in (*_FALLBACK_ERRORS, _FAILED_AFTER_MOVE):
             return []
         if self._is_expendable(rank) or failure.error_class == "NotBack":
             worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
@@ -414,7 +415,7 @@ class Coordinator:
             num_remaining < (self.desired_num_workers if self._min_workers is None else self._min_workers)
             and not self._is_interrupt_requested
         ):
-            if failure.error_class not in ("Poisoned", "NotBack", "SkipError"):
+            if failure.error_class not in ("Poisoned", "NotBack", *_FALLBACK_ERRORS):
                 failure = _with_death_count(failure, worker.consecutive_deaths)
             return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail_run("worker", rank, failure)]
         worker.process_exited = True
@@ -430,10 +431,13 @@ class Coordinator:
         return [*effects, StopServers()] if self._have_all_workers_exited else effects
 
     def _format_failed_start(self, rank: int, outcome: str, failure: messages.ProcessFailed) -> str:
+        fix = f"tail {shlex.quote(self._log_directory)}/worker-{rank}.log"
+        if failure.missing_path:
+            fix = f"paceline stop; paceline resume --include-files {shlex.quote(failure.missing_path)}"
         return format_warning(
             f"{format_worker_name(rank, self._workers[rank].host)} could not begin to train; {outcome}",
             why=f"{failure.what}: {failure.why}" if failure.why else failure.what,
-            fix=failure.fix or f"tail {shlex.quote(self._log_directory)}/worker-{rank}.log",
+            fix=failure.fix or fix,
         )
 
     def _on_server_exit(self, exit_event: messages.ProcessExited) -> list[Effect]:

@@ -7,9 +7,10 @@ lacks, it is the first worker that reports them. A worker leaves out whatever ma
 from __future__ import annotations
 
 import math
+import posixpath
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from paceline.errors import WARNING_PREFIX, format_names, format_warning
@@ -133,7 +134,10 @@ class InputComparison:
             f"on {format_names(machines)}, the inputs are not those that {self._first_machine} started with: {text}"
             for text, machines in machines_by_text.items()
         ]
-        fixes = [*self._suggest_fixes([each for found in differences_by_machine.values() for each in found])]
+        read_files = {name for report in reports for name in report.inputs.fingerprints.files}
+        fixes = [
+            *self._suggest_fixes([each for found in differences_by_machine.values() for each in found], read_files)
+        ]
         python_by_machine = {report.machine: report.inputs.python for report in reports}
         machines_by_command = dict[str, list[str]]()
         for machine, differences in differences_by_machine.items():
@@ -145,17 +149,17 @@ class InputComparison:
         why = "the machines train one model, so it learns from a mix of their inputs"
         return format_warning(line_break.join(lines), why=why, fix=line_break.join(fixes))
 
-    def _suggest_fixes(self, differences: list[_Difference]) -> Iterator[str]:
+    def _suggest_fixes(self, differences: list[_Difference], read_files: set[str]) -> Iterator[str]:
         files = [each for each in differences if each.kind == "file"]
         variables = [each for each in differences if each.kind == "variable"]
         # A name that begins with "$" is in a cache of models.
         included = [each.name for each in files if self._can_forward and not (each.peer or each.name.startswith("$"))]
-        flags = [f"--include-files {_quote_path(path)}" for path in _merge_into_directories(included)]
+        flags = [f"--include-files {_quote_path(path)}" for path in _widen_to_folders(included, read_files)]
         flags += [f"--env {shlex.quote(each.argument)}" for each in variables if self._can_forward]
         if flags:
             yield f"start again with {' '.join(dict.fromkeys(flags))}"
         if copied := [_cached_model_or_file(each.name) for each in files if each.name not in included]:
-            yield f"put the same {format_names(_merge_into_directories(copied))} on all machines, and start again"
+            yield f"put the same {format_names(_widen_to_folders(copied, read_files))} on all machines, and start again"
         if variables and not self._can_forward:
             yield f"give {format_names(each.name for each in variables)} the same value on all machines"
         if not files and any(each.kind == "data set" for each in differences):
@@ -200,13 +204,16 @@ def _describe_differences(differences: list[_Difference]) -> str:
     )
 
 
-def _merge_into_directories(names: Iterable[str]) -> Iterator[str]:
-    """Replaces many files of one directory by the directory, since only some of its files were compared."""
-    names_by_directory = dict[str, list[str]]()
-    for name in dict.fromkeys(names):
-        names_by_directory.setdefault(name.rpartition("/")[0], []).append(name)
-    for directory, files in names_by_directory.items():
-        yield from [directory] if len(files) > 2 and directory.strip("~./") else files
+def _widen_to_folders(names: list[str], read_files: set[str]) -> Iterator[str]:
+    """Replaces a file by the folder from which the script reads many like it, since only some were compared."""
+
+    def describe_kind(name: str) -> tuple[str, int, str]:
+        top_folder = re.match(r"[~./]*[^/]*", name)
+        return top_folder[0] if top_folder else "", name.count("/"), posixpath.splitext(name)[1]
+
+    for name in names:
+        similar = [each for each in read_files.union(names) if describe_kind(each) == describe_kind(name)]
+        yield posixpath.commonpath(similar) if len(similar) > 2 and not name.startswith("$") else name
 
 
 def _cached_model_or_file(name: str) -> str:

@@ -149,7 +149,8 @@ def format_seconds(seconds: float) -> str:
 
 def estimate_speedup_over_first_machine(workers: Sequence[WorkerTotals]) -> float | None:
     """Returns the run's samples per second, divided by what worker 0's machine would train without waiting for other
-    machines. Returns None if no other machine has trained, or if the samples were not counted."""
+    machines. That is an upper limit, since encoding and sending also slow that machine's steps. Returns None if no
+    other machine has trained, or if the samples were not counted."""
     trained = [worker for worker in workers if worker.samples and worker.computing_s > 0]
     if not trained or trained[0].rank:
         return None

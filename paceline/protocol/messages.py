@@ -118,6 +118,7 @@ class ProcessFailed(Message, frozen=True, tag=7):
     refused_flag: str = ""
     remote_host: str = ""
     fails_with_any_settings: bool = False
+    missing_path: str = ""
 
     @staticmethod
     def from_script_exception(process_name: str, exception: str, traceback: str) -> ProcessFailed:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 
@@ -21,6 +21,7 @@ from paceline.core.steps.call_site import report_call_site_on_wakeup
 from paceline.core.worker.file_write_tracker import make_torch_save_atomic
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.runtime import WorkerRuntime
+from paceline.errors import UnsupportedStepError
 from paceline.extensions.ddp.data_parallel import patch_distributed_data_parallel
 from paceline.extensions.ddp.ddp_worker import DdpWorker
 from paceline.extensions.ddp.libraries import adapt_libraries
@@ -51,6 +52,12 @@ def run_script(
             # The script may have caught the error, to log it and exit.
             if contexts.refused_init_error is not None and not worker.log.num_steps:
                 raise contexts.refused_init_error
+
+
+def run_function(call: Callable[[], None], rank: int, num_ranks: int) -> None:
+    """Calls a function of ``paceline.launch`` as one rank."""
+    with _torchrun_environment(rank, [""] * num_ranks, "127.0.0.1"):
+        call()
 
 
 @contextmanager
@@ -90,7 +97,7 @@ def _take_over_training(worker: DdpWorker) -> None:
     """Makes the script's collectives and optimizer steps go through paceline."""
     job = worker.job
     make_group = partial(RecordedProcessGroup, worker.rank, job.workers, worker.log, worker.average_local_steps)
-    install_process_group(make_group, worker.log, insecure=job.insecure)
+    install_process_group(make_group, worker.log, worker.local_rank_change.check_given_ranks, insecure=job.insecure)
     patch_distributed_data_parallel(worker)
     live_optimizers.install(worker.wrap_new_optimizers, worker.check_unwrapped_step)
     hook_backward(worker.before_backward)
@@ -113,6 +120,9 @@ def _handle_replay_failures(worker: DdpWorker) -> Iterator[None]:
 def _finishing(worker: DdpWorker) -> Iterator[None]:
     try:
         yield
+    except UnsupportedStepError as error:
+        error.required_options = {"process_groups": "torch"}
+        raise
     except FileNotFoundError as error:
         worker.explain_missing_file(error)
         raise

@@ -8,7 +8,7 @@ import io
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from multiprocessing import spawn
 from multiprocessing.reduction import ForkingPickler
@@ -19,11 +19,12 @@ from typing import Any
 from paceline.config import Job
 from paceline.core.process import process_context
 from paceline.core.process.entrypoint import LaunchedFunction
-from paceline.errors import ConfigError, ScriptError, UsageError
-from paceline.events import Output, Record, Started, Summary
+from paceline.errors import WARNING_PREFIX, ConfigError, ScriptError, UsageError
+from paceline.events import Notice, Output, Record, Started, Summary
 from paceline.paces import Pace, parse_pace
 from paceline.report.plots import plot_gradient_norms, plot_loss
 from paceline.report.trackers import wrap_callback_with_trackers
+from paceline.run.launched_kind import is_written_for_torchrun
 from paceline.run.local_launch import launch_locally
 
 
@@ -39,11 +40,12 @@ def launch(
     """Runs ``fn(rank, *args)`` in ``workers`` processes, and blocks until all have ended.
 
     ``fn`` must be importable (defined at the top level of a module) and ``args`` picklable. Inside ``fn``, ``init()``
-    returns the run object. Each worker imports the main module again, so a program needs ``if __name__ ==
+    returns the run object. A function that instead uses Accelerate, a Trainer or ``torch.distributed`` gets what
+    torchrun gives a script. Each worker imports the main module again, so a program needs ``if __name__ ==
     "__main__":``. In a notebook, ``fn`` and the classes of ``args`` may be defined in cells if cloudpickle is
     installed. ``options`` are other settings of the run (fields of ``paceline.Job``). ``watch`` is called with each
-    event of the run; by default, worker 0's output is printed. Afterwards, plots/loss.png in the run's directory shows
-    the loss. Raises PacelineError if the run fails.
+    event of the run; by default, worker 0's output and the warnings are printed. Afterwards, plots/loss.png in the
+    run's directory shows the loss. Raises PacelineError if the run fails.
     """
     if (
         process_context.is_importing_main
@@ -56,7 +58,14 @@ def launch(
             fix="move the call under: if __name__ == '__main__':",
         )
     name = str(options.pop("name", getattr(fn, "__name__", "launch")).strip("_<>") or "launch")
-    job = Job(name=name, workers=workers, pace=parse_pace(pace) if isinstance(pace, str) else pace, **options)
+    pace = parse_pace(pace) if isinstance(pace, str) else pace
+    make_job = partial(Job, name=name, workers=workers, pace=pace, **options)
+    correctable = {each for each in ("kv_cache", "script_kind", "process_groups") if options.get(each) is None}
+    if "script_kind" in correctable and is_written_for_torchrun([fn, *args]):
+        with suppress(UsageError):  # an option needs run.wrap
+            make_job(script_kind="plain")
+            make_job = partial(make_job, script_kind="plain")
+    job = make_job()
     if job.engine != "local":
         raise UsageError(
             f"paceline.launch starts workers on this machine only; engine is {job.engine!r}",
@@ -84,7 +93,7 @@ def launch(
         show(record)
 
     try:
-        return _launch_with_cache_if_needed(job, pickle_function(fn, tuple(args)), on_record)
+        return _launch_with_corrections(make_job, pickle_function(fn, tuple(args)), on_record, correctable)
     except ScriptError as error:
         if error.traceback:
             error.add_note(f"in the worker:\n{error.traceback}")
@@ -96,16 +105,22 @@ def launch(
                 plot_gradient_norms(Path(directory))
 
 
-def _launch_with_cache_if_needed(job: Job, function: LaunchedFunction, watch: Callable[[Record], None]) -> Summary:
+def _launch_with_corrections(
+    make_job: Callable[..., Job],
+    function: LaunchedFunction,
+    watch: Callable[[Record], None],
+    correctable: set[str],
+) -> Summary:
+    """Starts again, once for each option, if the function turns out to need another value of it."""
     try:
-        return launch_locally(job, function, watch=watch, argv=sys.argv)
-    except ConfigError as error:
-        if job.kv_cache is not None or "kv_cache" not in error.required_options:
+        return launch_locally(make_job(), function, watch=watch, argv=sys.argv)
+    except (ConfigError, UsageError) as error:
+        required = error.required_options
+        if correctable.isdisjoint(required):
             raise
-        sys.stderr.write(
-            f'note: {error.what}\nnote: {function.name} starts again; to start it only once, pass kv_cache="on"\n'
-        )
-    return launch_locally(replace(job, kv_cache="on"), function, watch=watch, argv=sys.argv)
+        words = ", ".join(f'{name}="{value}"' for name, value in required.items())
+        sys.stderr.write(f"note: {error.what}; {function.name} starts again. To start it only once, pass {words}\n")
+    return _launch_with_corrections(partial(make_job, **required), function, watch, correctable - required.keys())
 
 
 def pickle_function(fn: Callable[..., Any], args: tuple[Any, ...]) -> LaunchedFunction:
@@ -154,6 +169,8 @@ def print_worker_output(record: Record) -> None:
     if isinstance(record, Output):
         sys.stdout.write(record.text)
         sys.stdout.flush()
+    elif isinstance(record, Notice) and record.text.startswith(WARNING_PREFIX):
+        sys.stderr.write(f"{record.text}\n")
 
 
 def _main_module_spawn_data() -> dict[str, object]:

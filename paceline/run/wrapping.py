@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any
@@ -15,6 +14,7 @@ from paceline.core.advice.gradient_norms import GradientNormMeter
 from paceline.core.advice.lr_range_test import LrRangeTest
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.exchange.optimizer_state_view import OptimizerStateView
 from paceline.core.params import unsharded_step
 from paceline.core.params.closure_probe import ClosureUse, check_required_closure, detect_closure_use
 from paceline.core.params.flat_layout import is_excluded_from_layout, unique_parameter_names
@@ -34,20 +34,6 @@ _NO_LR_WARNING = format_warning(
     "--scale-lr has no effect on a parameter group without a learning rate",
     fix="give the optimizer a value for lr, or use --scale-lr 1",
 )
-
-
-class _State(defaultdict[Any, Any]):
-    """A placeholder for ``optimizer.state``, used while the workers share one optimizer state. Records whether the
-    script has called ``clear()``."""
-
-    was_cleared = False
-
-    def clear(self) -> None:
-        super().clear()
-        self.was_cleared = True
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return defaultdict(dict, self).__reduce__()  # type: ignore[return-value]  # an outer optimizer may refer to it
 
 
 class WrappedOptimizer:
@@ -118,31 +104,41 @@ class WrappedOptimizer:
             worker.runtime.show_notice(_OWN_LR_NOTE.format(type(optimizer).__name__), NOTE_ONCE)
         elif worker.job.scales_lr and not all(map(has_lr, optimizer.param_groups)):
             worker.runtime.show_notice(_NO_LR_WARNING, SHOW_ONCE)
-        self._should_detect_state_clear = (
-            dist_optimizer.original_step_caller is None and not dist_optimizer.spec.needs_unsharded_step
-        )
-        self._install_clear_detecting_state()
+        self._install_state_view(dist_optimizer)
         return dist_optimizer
 
     def _step_with_scaled_lr(self) -> Any:
         with lr_scaled(self._optimizer.param_groups, self.dist_optimizer.lr_scale):
             return self._original_step()
 
-    def _install_clear_detecting_state(self) -> None:
-        if self._should_detect_state_clear:
-            self._optimizer.state = _State(dict, self._optimizer.state)
+    def _install_state_view(self, dist_optimizer: DistOptimizerBase) -> None:
+        if dist_optimizer.original_step_caller is not None:
+            return
+        optimizer = self._optimizer
+        view = OptimizerStateView(dict, dict.items(optimizer.state))
+        view.copy_shared_state = lambda: dist_optimizer.copy_shared_state()
+        if dist_optimizer.spec.needs_unsharded_step:
+            view.prepare_for_script = lambda: unsharded_step.strip_hyperparams_from_state(optimizer.param_groups, view)
+        optimizer.state = view
 
     def _broadcast_state(self) -> None:
         """Sends the state that the script has loaded into its optimizer, or has cleared, to all workers."""
         for extension in self._worker.extensions:
             extension.after_state_load(self._optimizer_index)
         self._worker.runtime.broadcast_loaded_optim_state(self._optimizer_index)
-        self._install_clear_detecting_state()
+        self._install_state_view(self.dist_optimizer)
 
-    def _broadcast_state_if_cleared(self) -> None:
+    def _broadcast_state_if_changed(self) -> None:
+        dist_optimizer = self.dist_optimizer
+        if dist_optimizer.original_step_caller is not None or self._worker.runtime.finished:
+            return
         state = self._optimizer.state
-        is_cleared = self._should_detect_state_clear and (not isinstance(state, _State) or state.was_cleared)
-        if is_cleared and not self._worker.runtime.finished:
+        if not dist_optimizer.spec.needs_unsharded_step:
+            if not isinstance(state, OptimizerStateView) or state.was_cleared or state.has_edits:
+                self._broadcast_state()
+        elif isinstance(state, OptimizerStateView) and state.has_edits:
+            items = dist_optimizer.spec.state_items
+            unsharded_step.invalidate_stored_hyperparams(self._optimizer, dist_optimizer.parameters, items)
             self._broadcast_state()
 
     def _reregister_if_params_changed(self) -> None:
@@ -179,6 +175,8 @@ class WrappedOptimizer:
             self._after_step_callback(self._optimizer)
             if norms:
                 self._worker.runtime.log(None, norms)
+        if isinstance(state := self._optimizer.state, OptimizerStateView):
+            state.expire()
         closure_loss, result.loss = result.loss, None
         return closure_loss
 
@@ -204,7 +202,7 @@ class WrappedOptimizer:
                     loss = closure()
             self._worker.resume_setup_checker.before_step(self._optimizer_index)
             self._reregister_if_params_changed()
-            self._broadcast_state_if_cleared()
+            self._broadcast_state_if_changed()
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
             # In this case ``_run_distributed_step`` calls the original ``step``, which runs the step hooks itself.
             if self.dist_optimizer.runs_step_hooks:

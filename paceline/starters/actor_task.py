@@ -41,6 +41,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     transfer_file: str = ""  # where it reports what it receives, if anybody watches (``transfer_progress.py``)
     is_invited: bool = False  # True if its machine has joined by invitation
     is_preparation: bool = False  # True if the process only prepares its machine (``agent/machine_preparation.py``)
+    should_run_setup: bool = False  # True if that includes the script's code before its training
 
     @property
     def process_index(self) -> int:

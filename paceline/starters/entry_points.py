@@ -7,5 +7,6 @@ from paceline.core.process.process_config import EntryPoints
 ENTRY_POINTS = EntryPoints(
     preloaded_modules=("paceline.run.initialization",),
     ddp_script_runner="paceline.run.ddp_script:run_script",
+    ddp_function_runner="paceline.run.ddp_script:run_function",
     embedding_monitor="paceline.extensions.embeddings.servers.embedding_hosts:EmbeddingHostMonitor",
 )

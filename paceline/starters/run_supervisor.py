@@ -23,10 +23,10 @@ from paceline.core.launcher.run_local import run_local
 from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
-from paceline.core.process.machine_directories import copy_name
+from paceline.core.process.machine_directories import copy_name, find_writable_cache
 from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.errors import WARNING_PREFIX, Interrupted, PacelineError, ReplayError, WorkersLost
-from paceline.events import FILES_NOTICE_KIND, Record, Started, Summary
+from paceline.events import FILES_NOTICE_KIND, Notice, Record, Started, Summary
 from paceline.hosts.files.file_planner import plan_files
 from paceline.hosts.files.file_requests import FileSourceDescription
 from paceline.hosts.files.script_file_server import ScriptFileServer
@@ -71,6 +71,7 @@ class Supervisor:
         self._start_ns = read_file_clock_ns()
         self._launcher = LauncherClient()
         self._last_summary: Summary | None = None
+        self._file_server: ScriptFileServer | None = None
 
     def run(
         self,
@@ -96,6 +97,8 @@ class Supervisor:
         finally:
             self._starter.release()
             if self._last_summary is not None:
+                if self._file_server is not None and (text := self._file_server.results.describe_uncollected()):
+                    watch(Notice(self._last_summary.seconds, FILES_NOTICE_KIND, text))
                 watch(self._last_summary)
 
     def _train_with_restarts(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None]) -> Summary:
@@ -135,6 +138,7 @@ class Supervisor:
                     file_server.open_run_directory(self._run_directory)
 
         file_server = self._start_file_server(placement.endpoints) if placement.endpoints.file_port else None
+        self._file_server = file_server
         readable, writable = os.pipe()
         monitor = ProcessMonitor(self._starter, self._launcher, readable, placement.job.stages)
         monitor.start()
@@ -160,8 +164,11 @@ class Supervisor:
             self._launcher.disconnect()
 
     def _start_file_server(self, endpoints: ProxyEndpoints) -> ScriptFileServer:
+        plan = plan_files(self._job, self._files)
+        if self._first_copy_name:  # after a failover, links lead to the inputs that this machine has fetched
+            plan.listed_paths[f"{find_writable_cache()}/{self._first_copy_name}/fetched"] = True
         description = FileSourceDescription(
-            plan_files(self._job, self._files),
+            plan,
             host_id(),
             self._first_copy_name or copy_name(),
             is_after_failover=bool(self._first_copy_name),

@@ -7,6 +7,7 @@ import re
 from msgspec.structs import replace
 
 from paceline.core.process import process_context as contexts
+from paceline.core.process.missing_files import find_missing_path
 from paceline.core.process.sandboxed_run import is_tracker_imported
 from paceline.core.process.user_traceback import format_exception_line, format_user_traceback
 from paceline.core.worker.worker import Worker
@@ -23,6 +24,8 @@ def describe_script_failure(error: BaseException, worker_name: str, remote_host:
     else:
         line = format_exception_line(error)
         failure = ProcessFailed.from_script_exception(worker_name, line, format_user_traceback(error))
+    if remote_host:
+        failure = replace(failure, missing_path=find_missing_path(failure.traceback))
     return replace(failure, remote_host=remote_host, fails_with_any_settings=_fails_with_any_settings(error))
 
 

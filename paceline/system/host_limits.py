@@ -14,6 +14,7 @@ from pathlib import Path
 
 _PROC = Path("/proc")
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
+_NO_LIMIT_BYTES = 2**62  # version 1 shows a larger number if no limit is set
 
 
 def usable_cores() -> int:
@@ -66,6 +67,21 @@ def page_cache_capacity_bytes() -> int:
     return _free_memory_bytes("inactive_file", "active_file")
 
 
+def free_swap_bytes() -> int:
+    """Returns how much of this process's memory the kernel may still move to swap space."""
+    match = re.search(r"^SwapFree: +(\d+)", _read_or_empty(_PROC / "meminfo"), re.MULTILINE)
+    free = int(match[1]) * 1024 if match else 0
+    for cgroup in _cgroup_directories("memory"):
+        match _read_numbers(cgroup, "memory.swap.max", "memory.swap.current"):
+            case [limit, used]:
+                free = min(free, limit - used)
+        # Version 1 limits the sum of memory and swap space.
+        match _read_numbers(cgroup, "memory.memsw.limit_in_bytes", "memory.limit_in_bytes"):
+            case [total, limit] if limit < _NO_LIMIT_BYTES:
+                free = min(free, total - limit)
+    return max(free, 0)
+
+
 def count_oom_kills() -> int:
     """Returns how many processes of this process's cgroup the kernel has killed for lack of memory; 0 if unknown."""
     for cgroup in _cgroup_directories("memory"):
@@ -82,14 +98,15 @@ def _free_memory_bytes(*caches: str) -> int:
         if line.startswith("MemAvailable:"):
             free = int(line.split()[1]) * 1024
     for cgroup in _cgroup_directories("memory"):
-        limit = _read_or_empty(cgroup / "memory.max") or _read_or_empty(cgroup / "memory.limit_in_bytes")
-        used = _read_or_empty(cgroup / "memory.current") or _read_or_empty(cgroup / "memory.usage_in_bytes")
-        if limit.strip().isdigit() and used.strip().isdigit():
+        # Above ``memory.high``, the kernel slows a process almost to a stop (Linux 6.1, admin-guide/cgroup-v2).
+        limits = _read_numbers(cgroup, "memory.max", "memory.high", "memory.limit_in_bytes")
+        used = _read_numbers(cgroup, "memory.current", "memory.usage_in_bytes")
+        if limits and used:
             # The page cache counts as used, but the kernel frees it when memory is needed.
             stat = dict(line.split() for line in _read_or_empty(cgroup / "memory.stat").splitlines())
             # cgroup version 1 has both keys; "total_" includes child groups.
             files = sum(int(stat.get(f"total_{name}") or stat.get(name, "0")) for name in caches)
-            free = min(free, int(limit) - int(used) + files)
+            free = min(free, min(limits) - used[0] + files)
     return max(free, 0)
 
 
@@ -109,6 +126,11 @@ def _cgroup_directories(controller: str) -> Iterator[Path]:
         while cgroup != root:
             cgroup = cgroup.parent
             yield cgroup
+
+
+def _read_numbers(cgroup: Path, *names: str) -> list[int]:
+    """Skips the files that are missing, or that say "max"."""
+    return [int(text) for name in names if (text := _read_or_empty(cgroup / name).strip()).isdigit()]
 
 
 def _read_or_empty(path: Path) -> str:

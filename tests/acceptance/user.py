@@ -18,6 +18,8 @@ SCRIPTS = Path(__file__).parent / "scripts"
 FIRST_CHECKPOINT = "first checkpoint saved"
 PAUSE_S = 30  # between two commands of a person who follows the manual
 _NEEDLESS_LINE = re.compile(r"^.*(?:warning|not compared|not checked|Traceback|error:|fix:).*$", re.MULTILINE | re.I)
+# paceline rightly prints this warning if a worker is lost after an evaluation loop, but before its ``run.sum``.
+_LOST_EVALUATION = re.compile(r"warning: .* lacks samples of the evaluation before it.*\n.*why: .*\n.*fix: .*")
 _DEATH_LINE = re.compile(r"^(?!.*\bif ).*\b(?:lost|killed|died|dead|no answer)\b.*$", re.MULTILINE)
 
 
@@ -99,13 +101,17 @@ class User:
         and that no process is left."""
         self.machines.await_all_exited()
         paths = [(machine, path) for machine, home in enumerate(self.machines.homes) for path in home.glob("weights-*")]
-        assert sorted(machine for machine, _ in paths) == machine_by_rank
+        collected = {path.name for machine, path in paths if machine}
+        assert collected <= {path.name for machine, path in paths if not machine}
+        assert sorted(machine for machine, path in paths if machine or path.name not in collected) == machine_by_rank
         assert len({path.read_bytes() for _, path in paths}) == 1, "the replicas differ"
         return {name: each.clone() for name, each in load_file(paths[0][1]).items()}
 
     def assert_quiet(self, *, allows_deaths: bool = False) -> None:
         """Asserts that no terminal shows a warning, a note on a skipped check, or a death."""
         output = "\n".join(terminal.output for terminal in self.terminals)
+        if allows_deaths:
+            output = _LOST_EVALUATION.sub("", output)
         assert set(_NEEDLESS_LINE.findall(output)) == set()
         if not allows_deaths:
             assert set(_DEATH_LINE.findall(output)) == set()

@@ -32,6 +32,7 @@ from paceline.network.key_value_store import KeyValueRequest, KeyValueResponse
 from paceline.protocol import frame, messages
 from paceline.protocol.hosts.invitations import parse_invitation
 from paceline.protocol.hosts.link_session import Hello, InvalidMessageError, PeerIdentity, Refused, Welcome
+from paceline.protocol.hosts.saved_files import SavedFile, Writer
 from tests.fuzz import (
     embedding_conversations,
     file_service,
@@ -47,7 +48,7 @@ _STORE_MESSAGES = [KeyValueRequest("peer/1"), KeyValueRequest("peer/1", b"10.0.0
 _FILE_REQUESTS = [
     file_requests.ListPaths("/a/\udcdf", 1),
     file_requests.OfferPaths(["/a/b"]),
-    file_requests.PublishSavedFiles({"/a/best.pt": 7}),
+    file_requests.PublishSavedFiles(Writer(1, "node7"), {"/a/best.pt": SavedFile(7, "/b/best.pt")}, ["/a/old.pt"]),
 ]
 _CODES = ["<B", "<H", "<I", "<Q", ">H", ">I", ">Q"]
 _EXTREMES = [0, 1, 2**7, 2**15, 2**16 - 1, 2**31, 2**32 - 1, 2**63, 2**64 - 1]

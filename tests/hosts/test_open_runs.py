@@ -104,6 +104,19 @@ if os.uname().nodename == "host1":
     while os.path.exists("{shared}/importing"):
         time.sleep(0.05)
 """
+# A setup that takes as long on machine 1 as the file "loading" exists. Only a real rank may get to its last line.
+SLOW_SETUP = """
+import os, time
+
+os.makedirs("results", exist_ok=True)
+with open(os.path.expanduser("~/cache/torch/hub/checkpoints/model.bin"), "rb") as file:
+    assert len(file.read()) == 1000
+if os.uname().nodename == "host1":
+    os.close(os.open("/run/tmp/has-loaded", os.O_CREAT))
+    while os.path.exists("{shared}/loading"):
+        time.sleep(0.05)
+    os.write(os.open("{shared}/starts", os.O_WRONLY | os.O_APPEND | os.O_CREAT), b"start")
+"""
 Start = Callable[..., Machines]
 
 
@@ -367,23 +380,59 @@ def test_ranks_of_unchanged_script_move_to_joined_machine_and_back(start: Start,
     assert [place[1:] for place in places if place[0] == "1"] == [["1", "2", "0"], ["0", "1", "1"], ["1", "2", "0"]]
 
 
-@pytest.mark.parametrize("use", ["seed", "shard"])
-def test_rank_moves_unless_script_divides_data_by_local_rank(start: Start, oracle: Oracle, use: str) -> None:
+@pytest.mark.parametrize(("use", "min_hosts"), [("seed", 1), ("shard", 1), ("shard", 2), ("group", 1)])
+def test_invited_machine_trains_script_that_takes_local_rank_for_rank(
+    start: Start, oracle: Oracle, use: str, min_hosts: int
+) -> None:
     machines = start(2, [1])
     gate = Gate(machines, "ddp_loop.py", step=10, step_s=0.1)
     old, new = {
         "seed": ("manual_seed(1 + rank)", "manual_seed(1 + int(os.environ['LOCAL_RANK']))"),
         "shard": ("train_set, seed=1", "train_set, rank=int(os.environ['LOCAL_RANK']), seed=1"),
+        "group": ('init_process_group("gloo"', 'init_process_group("gloo", rank=int(os.environ["LOCAL_RANK"])'),
     }[use]
     for path in (disk / "ddp_loop.py" for disk in machines.disks):
         path.write_text(path.read_text().replace(old, new))
+    running = run_open(machines, "--workers", "2", "--min-hosts", str(min_hosts), script="ddp_loop.py")
+    if min_hosts == 1:
+        gate.await_ranks(2)
+    joined = join(machines, 1)
+    if min_hosts == 1:
+        running.wait_for_output(f"worker 1 moves from {FIRST} to host1")
+    gate.open()
+    ended = running.end()
+    assert (ended.code, "LOCAL_RANK in place of RANK" in ended.out) == (0, use != "seed"), ended.out + ended.err
+    assert ("moves from host1" in ended.out, joined.end().code) == (False, 0), ended.out
+    assert_close(read_outcome(machines.disks[0]).ranks[0], oracle("ddp_loop.py", 2).ranks[0])
+
+
+def test_ranks_keep_training_while_invited_machine_loads_model(start: Start, oracle: Oracle) -> None:
+    machines = start(2, [1])
+    shared = machines.shared_directory
+    gate = Gate(machines, "ddp_loop.py", step=10, step_s=0.1)
+    model = Path("torch/hub/checkpoints/model.bin")
+    (machines.caches[0] / model).parent.mkdir(parents=True)
+    (machines.caches[0] / model).write_bytes(bytes(1000))
+    (shared / "loading").touch()
+    script = machines.disks[0] / "ddp_loop.py"
+    setup = SLOW_SETUP.format(shared=shared)
+    script.write_text(script.read_text().replace("import faults\n", f"{setup}import faults\n"))
     running = run_open(machines, "--workers", "2", script="ddp_loop.py")
     gate.await_ranks(2)
     join(machines, 1)
+    machines.wait((machines.systems[1].directory / "tmp/has-loaded").exists, "the model on the invited machine")
+    gate.move_to(20)
+    gate.await_ranks(2)
+    assert ("moves from" in machines.events(0), (machines.working_directories[1] / "results").exists()) == (
+        False,
+        False,
+    )
+    (shared / "loading").unlink()
     running.wait_for_output(f"worker 1 moves from {FIRST} to host1")
     gate.open()
     ended = running.end()
-    assert (ended.code, "divides its data by LOCAL_RANK" in ended.out) == (0, use == "shard"), ended.out + ended.err
+    assert (ended.code, (shared / "starts").read_text()) == (0, "start"), ended.out + ended.err
+    assert '"died"' not in machines.events(0)
     assert_close(read_outcome(machines.disks[0]).ranks[0], oracle("ddp_loop.py", 2).ranks[0])
 
 

@@ -1,4 +1,4 @@
-"""Claims about which files reach other machines: the script's inputs, cached models, and what worker 0 saves.
+"""Claims about which files reach other machines: the script's inputs, cached models, and what the workers save.
 
 Machine 1 has the current project, machine 2 an old copy, unless a test says otherwise.
 """
@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from importlib.util import find_spec
@@ -18,6 +20,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from tests.support.hosts import cached_models
 from tests.support.hosts.machines import COUNTING_SCRIPT, OPEN_PORT, Machines, start_machines
@@ -107,7 +110,7 @@ barrier()
 assert subprocess.check_output(["cat", "rows.h5"]) == b"new\\n"
 assert not os.path.exists("out/old.pt") and os.listdir("out") == ["new.pt"]
 assert [int(path.read_text()) for path in pathlib.Path("unpacked").rglob("*.txt")] == [7]
-assert glob.glob("shards/*") == [f"shards/{rank}.pt"]
+assert [torch.load(path) for path in sorted(glob.glob("shards/*"))] == [0, 1, 2]
 sqlite3.connect("own.db").execute(f"create table rank_{rank} (a)")
 barrier()
 if rank:
@@ -115,6 +118,32 @@ if rank:
     assert os.listdir("out") == []
 os.chdir("emp" + "ty")
 print("has prepared all")
+"""
+NUMBERS_IN_FILES = """
+class Numbers:
+    def __len__(self): return 30
+    def __getitem__(self, index): return int(open("da" + f"ta/{index}.txt").read())
+"""
+READS_IN_PROCESSES = """
+from numbers_in_files import Numbers
+print("has read", sum(torch.utils.data.DataLoader(Numbers(), None, num_workers=1, multiprocessing_context={!r})))
+"""
+READS_FOLDER_NATIVELY = """
+import json, os
+folder = os.path.expanduser(json.load(open("settings.json"))["data"])
+tensors = [torch.from_file(f"{folder}/{name}/1.bin", size=1, dtype=torch.uint8) for name in ("cat", "dog")]
+print("has read", sum(tensors).item())
+"""
+MERGES_RESULTS = f"""
+import glob, os
+label = open("data/label.txt").read()
+{STEP}
+os.makedirs("parts", exist_ok=True)
+with open(f"parts/{{rank}}.json", "w") as file:
+    file.write(f"{{rank}} {{label}}")
+barrier()
+print("has read", [open(name).read() for name in sorted(glob.glob("parts/*.json"))])
+barrier()
 """
 
 
@@ -159,7 +188,7 @@ def files_with(text: str, directory: Path) -> str:
         ("ddp", f"{THIRD},localhost,{SECOND}"),
     ],
 )
-def test_saved_files_reach_all_machines_and_overwrite_nothing(start: Start, kind: str, hosts: str) -> None:
+def test_saved_files_reach_all_machines_and_lose_nothing(start: Start, kind: str, hosts: str) -> None:
     machines = start(3)
     machines.write("train.py", START_BY_KIND[kind] + SAVES_AND_LOADS)
     for disk in machines.disks:
@@ -167,9 +196,11 @@ def test_saved_files_reach_all_machines_and_overwrite_nothing(start: Start, kind
     output = train(machines, hosts)
     assert worker_lines(machines, "has loaded") == ["has loaded all"] * 3
     assert "warning" not in output, output
-    for name, disk in zip(ALL_HOSTS.split(","), machines.disks, strict=True):
+    assert load_file(machines.disks[0] / "best.safetensors")["epoch"] == 3
+    (run,) = machines.disks[0].glob("runs/2*")
+    for name, directory in zip(ALL_HOSTS.split(","), (run / "replaced", *machines.disks[1:]), strict=True):
         if not hosts.startswith(name):
-            assert [path.read_text() for path in disk.glob("best.*")] == ["old", "old"]
+            assert [path.read_text() for path in directory.glob("best.*")] == ["old", "old"]
 
 
 @pytest.mark.parametrize("kind", ["wrap", pytest.param("ddp", marks=pytest.mark.slow)])
@@ -199,6 +230,31 @@ def test_files_that_ranks_unpack_write_and_delete_are_current(start: Start, kind
     assert worker_lines(machines, "has prepared") == ["has prepared all"] * 3
 
 
+@pytest.mark.parametrize("start_method", ["spawn", pytest.param("forkserver", marks=pytest.mark.slow)])
+def test_loader_processes_that_are_no_forks_fetch_files(start: Start, start_method: str) -> None:
+    machines = start(2, empty=[1])
+    machines.write("numbers_in_files.py", NUMBERS_IN_FILES)
+    main = START_BY_KIND["wrap"] + READS_IN_PROCESSES.format(start_method) + STEP
+    machines.write("train.py", f"if __name__ == '__main__':\n{textwrap.indent(main, '    ')}")
+    write_files(machines.disks[0], {f"data/{number}.txt": str(number) for number in range(30)})
+    train(machines, f"localhost,{SECOND}")
+    assert worker_lines(machines, "has read") == ["has read 435"] * 2
+
+
+def test_fix_for_folder_of_settings_file_works_at_first_try(start: Start) -> None:
+    machines = start(2, empty=[1])
+    machines.write("train.py", START_BY_KIND["wrap"] + READS_FOLDER_NATIVELY + STEP)
+    machines.write("settings.json", '{"data": "~/sets/pets"}')
+    write_files(machines.homes[0], {f"sets/pets/{name}/1.bin": "1234" for name in ("cat", "dog")})
+    failed = machines.paceline(0, "run", "--port", str(OPEN_PORT), "--hosts", f"localhost,{SECOND}", "train.py").end()
+    fix = re.search(r"--include-files (\S+)", failed.err)
+    assert fix, failed.err
+    machines.await_all_exited()
+    train(machines, f"localhost,{SECOND}", "--include-files", fix[1])
+    assert worker_lines(machines, "has read") == ["has read 98"] * 2
+    assert not (machines.homes[1] / "sets").exists()
+
+
 def test_included_file_replaces_own_version_without_overwriting(start: Start) -> None:
     machines = start(3)
     reads = "import numpy; print('has read', numpy.loadtxt('data/points.csv'), numpy.loadtxt('data/own.csv'))\n"
@@ -208,6 +264,17 @@ def test_included_file_replaces_own_version_without_overwriting(start: Start) ->
     train(machines, ALL_HOSTS, "--include-files", "data/points.csv")
     assert worker_lines(machines, "has read") == [f"has read 0.0 {machine}.0" for machine in range(3)]
     assert [(disk / "data/points.csv").read_text() for disk in machines.disks] == ["0", "1", "2"]
+
+
+@pytest.mark.parametrize("kind", ["wrap", "ddp"])
+def test_included_input_and_replaced_result_give_no_warning(start: Start, kind: str) -> None:
+    machines = start(2)
+    machines.write("train.py", START_BY_KIND[kind] + MERGES_RESULTS)
+    write_files(machines.disks[0], {"data/label.txt": "new", "parts/1.json": "old"})
+    write_files(machines.disks[1], {"data/label.txt": "older"})
+    output = train(machines, f"localhost,{SECOND}", "--include-files", "data")
+    assert worker_lines(machines, "has read") == ["has read ['0 new', '1 new']"] * 2
+    assert "warning" not in output
 
 
 def test_fetched_inputs_survive_failover(start: Start) -> None:

@@ -145,7 +145,7 @@ for batch in loader:
 """
     words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--auto", "train.py"
     ended = start(1, script).paceline(0, "run", *words).end()
-    assert (ended.code, "to start it only once, add --pace sync" in ended.err) == (0, True), ended.out + ended.err
+    assert (ended.code, "To start it only once, add --pace sync" in ended.err) == (0, True), ended.out + ended.err
 
 
 # These would train for ten minutes, but their steps take no time once the file "hurry" exists.

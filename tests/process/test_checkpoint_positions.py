@@ -67,6 +67,7 @@ def test_late_worker_saves_part_before_epoch_ends(runner: Runner) -> None:
 # Worker 0 takes steps 2 to 4 alone. The checkpoint of step 3 then waits for the replacement of worker 1.
 REPLACED = f"""{SETUP}
 import time
+from paceline.protocol.join_rules import workers_awaiting_script_state
 
 if run.rank == 1 and os.path.exists("killed"):
     open("ahead").close()  # a pipe
@@ -78,8 +79,8 @@ for epoch in range(2):
             os.kill(os.getpid(), signal.SIGKILL)
         if run.rank == 0 and run.step == 4:
             open("ahead", "w").close()
-            while run.worker.runtime.context.run_state.worker_state[1]:  # until the replacement has joined
-                time.sleep(0.01)
+            while not workers_awaiting_script_state(run.worker.runtime.context.run_state):
+                time.sleep(0.01)  # until the next step waits for the replacement
         train(batch)
         schedule.step()
         while run.rank == 0 and run.step == 5 and not (run.directory / "checkpoints" / "step-00000003").exists():

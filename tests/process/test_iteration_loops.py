@@ -37,6 +37,15 @@ def test_resume_is_bit_exact(loop: str, runner: Runner) -> None:
 
 
 @pytest.mark.slow
+def test_stop_at_end_of_epoch_saves_variables_if_second_loader_is_read_first(runner: Runner) -> None:
+    text = SETUP + LOOPS["two iterators for the length of the shorter"] + RESULT
+    expected = last_line(runner.run(text, "--check-first-step", "off"))
+    runner.write("9.fault", "interrupt")
+    ended = resume_run(runner, runner.run(text))
+    assert (last_line(ended), "other values" in ended.out + ended.err) == (expected, False), ended.out
+
+
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("loop", [loop for loop in LOOPS if loop != "two steps on each batch"])  # may lose the second
 def test_only_worker_ends_with_same_weights_after_kills(loop: str, runner: Runner) -> None:

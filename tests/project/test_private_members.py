@@ -15,7 +15,7 @@ from tests.support.syntax_trees import package_trees, walk_statements
 # Private members of torch, which some of our classes happen to have too.
 TORCH_NAMES = {
     *("_buffers", "_modules", "_parameters"),  # of a module
-    *("_indices", "_values", "_version"),  # of a tensor
+    *("_base", "_indices", "_values", "_version"),  # of a tensor
     *("_num_yielded", "_workers"),  # of a loader's iterator
     *("_devices", "_schedulers"),  # of gloo's options, and of SequentialLR
 }

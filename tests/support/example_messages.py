@@ -15,7 +15,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.EpochValuesLogged(4, None, 3, {"a": 0.5}), [17, 4, None, 3, {"a": 0.5}]),
     (messages.EpochStarted(0, 1, None), [5, 0, 1, None, None]),
     (messages.TrainingEnded("r"), [6, "r"]),
-    (messages.ProcessFailed("K", "w", "y", "f", "t"), [7, "K", "w", "y", "f", "t", 0, "", {}, "", "", False]),
+    (messages.ProcessFailed("K", "w", "y", "f", "t"), [7, "K", "w", "y", "f", "t", 0, "", {}, "", "", False, ""]),
     (messages.ScriptFinished(), [8]),
     (messages.StopProcess("r"), [9, "r"]),
     (messages.ForkProcess("worker", 1, b"s"), [10, "worker", 1, b"s"]),

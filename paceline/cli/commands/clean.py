@@ -20,7 +20,7 @@ from paceline.cli.terminal.output import create_screen, print_error, print_table
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.host_parts import NODE_PARTS_DIRECTORY, hosts_with_absent_parts
 from paceline.core.process.machine_directories import copy_name
-from paceline.errors import HostError, PacelineError, UsageError
+from paceline.errors import HostError, PacelineError, UsageError, format_names
 from paceline.report.run_directories import UNFINISHED_STATUSES, RunDirectoryContents, list_runs
 from paceline.starters.ssh import leftovers, ssh_hosts
 from paceline.starters.ssh.ssh_paths import run_over_ssh
@@ -41,6 +41,7 @@ class Leftover(msgspec.Struct, frozen=True):
     age_s: float  # seconds since any file in the directory last changed
     why_kept: str  # why the directory must stay; "" if it may be deleted
     running_names: list[str]  # names of the runs that hold a lock in the directory
+    only_copies: list[str] = []  # some files in it that a script has written, and that no other machine has
 
 
 def clean(arguments: Sequence[str], flags: Flags) -> int:
@@ -51,9 +52,12 @@ def clean(arguments: Sequence[str], flags: Flags) -> int:
     runs = {os.path.abspath(run.directory): run for run in list_runs(runs_root_directory(flags))}
     named_hosts = [_remote_hosts(flags.get("hosts")), *map(_hosts_of_run, runs.values())]
     hosts = list(dict.fromkeys(host for names in named_hosts for host in names))
-    found = {_HERE: [Leftover(**leftovers.inspect_directory(path, path)) for path in runs]}
+    local = [leftovers.inspect_directory(path, path) for path in runs] + leftovers.find_copies("*@*")
+    found = {_HERE: [Leftover(**each) for each in leftovers.add_only_copies(local)]}
     found[_HERE] += _find_local_checkpoint_parts(runs_root_directory(flags))
     found |= _ask_hosts(hosts, list(runs))
+    if "yes" in flags:
+        found = {host: [*map(_keep_only_copies, listed)] for host, listed in found.items()}
     found = decide_what_to_keep(found, runs, days)
     _print_leftovers(found, runs)
     doomed = {host: [each for each in listed if not each.why_kept] for host, listed in found.items()}
@@ -68,6 +72,13 @@ def clean(arguments: Sequence[str], flags: Flags) -> int:
     for error in errors:
         print_error(error, sys.stderr)
     return HostError.exit_code if errors or not set(hosts) <= set(found) else 0
+
+
+def _keep_only_copies(leftover: Leftover) -> Leftover:
+    if leftover.why_kept or not leftover.only_copies:
+        return leftover
+    names = format_names(map(os.path.basename, leftover.only_copies), max_names=3)
+    return replace(leftover, why_kept=f"it has the only copy of {names}; without --yes, you are asked")
 
 
 def _find_local_checkpoint_parts(runs_directory: Path) -> list[Leftover]:
@@ -187,7 +198,10 @@ def _print_leftovers(found: Mapping[str, Sequence[Leftover]], runs: Mapping[str,
 def _describe_content(leftover: Leftover, host: str, runs: Mapping[str, RunDirectoryContents]) -> str:
     if leftover.run:
         return f"run, {runs[leftover.run].status}"
-    return "a worker's state" if host == _HERE else "copy, with the runs and results in it"
+    if host == _HERE and os.path.basename(leftover.path) == copy_name():
+        return "cache of the files that other machines have written"
+    is_copy = host != _HERE or "@" in os.path.basename(leftover.path)
+    return "copy, with the runs and results in it" if is_copy else "a worker's state"
 
 
 def _describe_total(listed: Sequence[Leftover]) -> str:
@@ -199,6 +213,8 @@ def _confirm(doomed: Sequence[Leftover]) -> bool:
     """Asks the user to confirm the deletion. Raises UsageError without a terminal."""
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise UsageError("nothing was deleted", why="there is no terminal on which to ask you", options={"yes": True})
+    for path in (path for each in doomed for path in each.only_copies):
+        print(f"No other machine has {path if path.isprintable() else ascii(path)}")
     with suppress(EOFError):
         question = f"Delete {_describe_total(doomed)}, including checkpoints and models? [y/N] "
         if input(question).strip().lower() in ("y", "yes"):

@@ -62,7 +62,7 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
             screen.print(f"a step would have {batches}, each with a gradient in shared memory", soft_wrap=True)
         if settings.auto and job.engine != "local":
             screen.print(f"a trial run would first choose: {', '.join(settings.auto)}", soft_wrap=True)
-        for line in format_copies(copies, job):
+        for line in format_copies(copies, job, program):
             screen.print(line, soft_wrap=True, markup=False)
         screen.print(f"would write {job.run_dir}/<time>-{job.name}-{job.pace}\nnothing was started", soft_wrap=True)
     exit_code = 0

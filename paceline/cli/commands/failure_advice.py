@@ -17,24 +17,14 @@ from typing import NamedTuple
 from paceline.cli.parsing.options import option_to_flag
 from paceline.config import Job
 from paceline.config.forwarded_variables import format_export_command, parse_variables
+from paceline.core.process.missing_files import UNRELATED_ERROR_SEPARATOR, find_missing_path
 from paceline.errors import PacelineError, ScriptError
+from paceline.hosts.files.file_planner import is_withheld_by_job
 
-_UNRELATED_ERROR_SEPARATOR = "During handling of the above exception"
 _MODULE_PATTERN = re.compile(r"^ModuleNotFoundError: No module named '(\w+)([\w.]*)'", re.MULTILINE)
 _VARIABLE_PATTERN = re.compile(r"""(?:<frozen os>|/os\.py)", line \d+, in __getitem__\n(?: .*\n)*KeyError: '(\w+)'""")
 _REFUSAL_PATTERN = re.compile(r"40[13] (?:Client Error|Unauthorized|Forbidden)|HTTP Error 40[13]|is a gated dataset")
 _NO_HUB_PATTERN = re.compile(r"LocalEntryNotFoundError: |OfflineModeIsEnabled|Couldn't reach '.*' on the Hub")
-_FILE_PATTERNS = (
-    r"name = '(.+?)', errno = 2\b",  # h5py
-    r"unable to open file <(.+)> in .*No such file",  # torch.from_file
-    r"The provided filename (.+) does not exist",  # torch.jit.load
-    r"Repo id must be in the form .*?: '(.+?)'",  # from_pretrained takes a missing directory for a model's name
-    r"""^FileNotFoundError: .*? (?:b|PosixPath\()?['"](.+?)['"](?!\w)""",  # Python, pyarrow.csv, datasets
-    r"No such file or directory(?: \(os error 2\))?: (.+)",  # safetensors
-    r"^FileNotFoundError: (?:Directory |File )?(.+?) (?:not found|does not exist)",  # numpy, datasets, pandas
-    r"^FileNotFoundError: (\S+|[^\s:]*/.+)$",  # pyarrow.parquet
-)
-_COPY_ROOT_PATTERN = re.compile(r"^/.*?/paceline/[^/]+@[^/]+/files(?=/)")  # a host's copy of this machine's files
 _PACKAGE_BY_MODULE = {"sklearn": "scikit-learn", "cv2": "opencv-python", "PIL": "pillow", "yaml": "pyyaml"}
 
 
@@ -57,7 +47,7 @@ def add_failure_advice(error: PacelineError, job: Job) -> PacelineError:
 def _choose_advice(error: ScriptError, job: Job) -> _CauseAndFix:
     host = error.remote_host
     place = host or "this machine"
-    text = error.traceback.rpartition(_UNRELATED_ERROR_SEPARATOR)[2]
+    text = error.traceback.rpartition(UNRELATED_ERROR_SEPARATOR)[2]
     if match := _MODULE_PATTERN.search(text):
         return _advise_on_module(match[1], f"{place} has no module {match[1]}{match[2]}", host, job)
     if match := _VARIABLE_PATTERN.search(text):
@@ -68,9 +58,8 @@ def _choose_advice(error: ScriptError, job: Job) -> _CauseAndFix:
         why = f"{place} cannot get these files from the Hugging Face Hub, and its cache lacks them"
         where = place if job.engine == "torchrun" or not host else "this machine, whose cache the others then use"
         return _CauseAndFix(why, f"download them on {where}, and start again")
-    for pattern in _FILE_PATTERNS:
-        if match := re.search(pattern, text, re.MULTILINE):
-            return _advise_on_file(_COPY_ROOT_PATTERN.sub("", match[1]), host, job)
+    if path := error.missing_path or os.path.expanduser(find_missing_path(text)):
+        return _advise_on_file(path, host, job)
     if not host:
         return _CauseAndFix("", "correct the script or its arguments; a run on one machine is the quickest test")
     options = " (--env NAME, --include-files PATH)" if job.engine != "torchrun" else ""
@@ -120,6 +109,9 @@ def _advise_on_file(path: str, host: str, job: Job) -> _CauseAndFix:
         why = f"neither {host} nor this machine has {path}" if host else f"the script did not find {path}"
         return _CauseAndFix(why, f"check the path; a relative one starts at {os.getcwd()}")
     why = f"this machine has {path}, and {host} does not"
+    if is_withheld_by_job(job, os.path.abspath(path)):
+        fix = f"put it on {host} yourself: tokens and the files of --exclude-files are not copied"
+        return _CauseAndFix(why, fix)
     if job.engine == "torchrun" or path in job.include_files:
         return _CauseAndFix(why, f"copy {os.path.abspath(path)} to the same path on {host}")
     return _advise_to_add("include_files", path, why, job)

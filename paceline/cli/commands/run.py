@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from paceline.cli.commands.auto_pace import keep_choosing, resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError, find_correctable_options
 from paceline.cli.commands.dry_run import dry_run
-from paceline.cli.commands.dry_run_files import format_offered_files, list_copies
+from paceline.cli.commands.dry_run_files import format_offered_files, list_copies, list_modules
 from paceline.cli.commands.failure_advice import add_failure_advice
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
 from paceline.cli.commands.runs import describe_state_on_hosts, resume_command, run_name_for_command_line
@@ -29,7 +29,6 @@ from paceline.cli.parsing.options import (
     unknown_env_var_warnings,
 )
 from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_new_run
-from paceline.cli.parsing.script_inspection import literals_and_names_by_file
 from paceline.cli.parsing.script_kind import library_warnings
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
@@ -46,7 +45,7 @@ from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.errors import ConfigError, Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Metric, Notice, Record, Summary, Wrapped
-from paceline.hosts.files.file_planner import missing_include_warnings
+from paceline.hosts.files.file_planner import file_option_warnings
 from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
 from paceline.protocol.machine_speeds import estimate_speedup_over_first_machine
 from paceline.protocol.run_progress import RunProgress
@@ -210,7 +209,7 @@ def train_via_ray_or_ssh(
 
     def open_cluster(console: Console) -> None:
         before_training(console)
-        console.log(*missing_include_warnings(job))
+        console.log(*file_option_warnings(job, list_modules(program)))
         cluster.open(console.log)
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
@@ -250,7 +249,7 @@ def _resolve_auto_via_ray_or_ssh(
 def create_ssh_runner(job: Job, program: Script, resume: LoadedCheckpoint | None = None) -> SshClusterRunner:
     from paceline.starters.ssh.ssh import SshClusterRunner
 
-    files = [*map(str, literals_and_names_by_file(program))]
+    files = list_modules(program)
     offered_files = [*format_offered_files(list_copies(job, program))] if job.open else []
     return SshClusterRunner(job, resume, take_file_snapshot(program), files=files, offered_files=offered_files)
 
@@ -362,7 +361,7 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
         console.log(f"  energy  {format_energy_and_cpu_line(summary)}")
     if plot is not None:
         console.log(f"  plot    {plot}")
-    elif summary.steps and summary.loss is None:
+    elif summary.steps and summary.loss is None and not job.is_ddp_script:
         console.log("  tip     run.log(loss=loss) in the training loop gives a loss curve")
     if job.watch_gradients and (gradient_image := plot_gradient_norms(directory)):
         console.log(f"  plot    {formatting.format_path_relative_to_cwd(gradient_image)}")
@@ -387,7 +386,7 @@ def _compare_with_first_machine(console: Console, job: Job, directory: Path) -> 
     with suppress(PacelineError):
         info = read_run_directory(directory).info
         if info is not None and (speedup := estimate_speedup_over_first_machine(info.worker_times)) is not None:
-            return [f"about {speedup:.1f}x the speed of the first machine alone"]
+            return [f"at most {speedup:.1f}x the speed of the first machine alone"]
     return []
 
 

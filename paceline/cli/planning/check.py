@@ -49,7 +49,7 @@ def _run_trials(arguments: Sequence[str], flags: Flags) -> int:
     console = create_console(job, show)
     console.log(f"checking {program.name} with {count_with_plural_noun(job.workers, 'worker')}; {describe_sandbox()}")
     max_steps = job.steps
-    job = replace(job, steps=None, copy_to=None, track=None, check_first_step="off")
+    job = replace(job, steps=None, copy_to=None, track=None, check_first_step="off", process_groups="paceline")
     steps, is_whole = _count_steps(job, program, settings, max_steps)
     fault_step = 2 * steps // 3
     # Use a single worker for the kill trial: other workers would keep training while the killed one is replaced, which

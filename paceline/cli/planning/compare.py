@@ -158,7 +158,7 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
         name = program.name + f"-{workers}w" * (len(worker_counts) > 1) + f"-seed{seed}" * (seeds > 1)
         overrides = {"name": name, "pace": pace, "workers": workers, "seed": seed}
         try:
-            jobs.append(Job(**{**settings.values, **overrides}))
+            jobs.append(Job(**{"process_groups": "paceline", **settings.values, **overrides}))
         except UsageError as error:
             _suggest_fix_for_list_item(error, "pace", pace, paces)
             _suggest_fix_for_list_item(error, "workers", workers, worker_counts)

@@ -13,6 +13,7 @@ from paceline.errors import Diverged, format_warning
 from paceline.protocol import messages
 
 _WHY_TEXT = "the gradients are finite, so training continues, but the loss does not tell what it has learnt"
+_UNCHECKED_TEXT = "on torch's process groups, every gradient is applied, so the weights may be NaN too"
 _FIX_TEXT = "look for a logarithm, root or division that can get 0 or less, or for batches without labels"
 
 
@@ -21,6 +22,7 @@ class NonfiniteLossCheck:
         """``warn_threshold``: the number of NaN or infinite losses in a row after which worker 0 warns."""
         self._channel = context.channel
         self._rank = context.rank
+        self._are_gradients_checked = not context.job.uses_torch_groups
         self._warn_after_num_nonfinite = warn_threshold
         self._num_consecutive_nonfinite = 0  # number of NaN or infinite losses since the last finite one
         self._nonfinite_streak_start_step = 0  # step at which the current streak of NaN or infinite losses began
@@ -43,7 +45,8 @@ class NonfiniteLossCheck:
         # Only worker 0 warns: the other workers' losses are usually NaN, too.
         if self._num_consecutive_nonfinite == self._warn_after_num_nonfinite and self._rank == 0:
             what = f"the loss is NaN or infinite since step {self._nonfinite_streak_start_step}"
-            self._channel.send(messages.UserNotice(format_warning(what, why=_WHY_TEXT, fix=_FIX_TEXT)))
+            why = _WHY_TEXT if self._are_gradients_checked else _UNCHECKED_TEXT
+            self._channel.send(messages.UserNotice(format_warning(what, why=why, fix=_FIX_TEXT)))
 
     def raise_if_diverged(self) -> None:
         """Raises Diverged if the script has logged no finite loss in a whole epoch."""
@@ -55,6 +58,7 @@ class NonfiniteLossCheck:
             raise Diverged(
                 f"training diverged at step {self._nonfinite_streak_start_step}: since then the loss is NaN or "
                 f"infinite",
-                why=f"worker {self._rank} has logged no finite loss in a whole epoch, though the gradients are finite",
+                why=f"worker {self._rank} has logged no finite loss in a whole epoch"
+                + ", though the gradients are finite" * self._are_gradients_checked,
                 fix=_FIX_TEXT,
             )

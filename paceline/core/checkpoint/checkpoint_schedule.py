@@ -13,6 +13,15 @@ MAX_INTERVAL_S = 1800.0
 # Fraction of the training time that a worker may spend copying tensors for automatic checkpoints. Writing them in the
 # background may cost about the same again.
 MAX_SAVE_TIME_FRACTION = 0.005
+# Hashing, encrypting and storing a copy take up to 50 ms of CPU time for each MB (Xeon, 2 GHz). This rate keeps that
+# below 3 % of a machine's time.
+_COPY_BYTES_PER_CORE_S = 0.5e6
+
+
+def copy_interval_s(size_bytes: int, num_cores: int) -> float:
+    """Returns the minimum training time before ``size_bytes`` of an automatic checkpoint are sent to another machine.
+    The wait limits the share of CPU time that such transfers take."""
+    return min(size_bytes / (_COPY_BYTES_PER_CORE_S * num_cores), MAX_INTERVAL_S)
 
 
 def is_worth_saving_on_error(job: Job, trained_s: float) -> bool:

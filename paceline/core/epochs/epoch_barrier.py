@@ -135,14 +135,16 @@ class EpochBarrier:
         """True if a worker is known to train on this loader."""
         return self._loaders[loader].is_training or self._run_state.loader_trained[loader] != 0
 
-    def wait_at_epoch_end(self, loader: int) -> None:
-        """Blocks until all workers have finished this epoch. Then ends training if a stop rule says so."""
+    def wait_at_epoch_end(self, loader: int, *, should_save: bool = True) -> None:
+        """Blocks until all workers have finished this epoch. Then ends training if a stop rule says so.
+        ``should_save``: False leaves a due checkpoint to the caller."""
         run_state = self._run_state
         progress = self._components.progress
         termination = self._components.termination
         epoch = run_state.finished_epochs(loader)[self._rank]
         start_s = time.monotonic()
-        self._components.checkpointer.save_if_due()
+        if should_save:
+            self._components.checkpointer.save_if_due()
         self._prepare_to_wait()
         with self._context.lock:
             run_state.participant_tracker.enter_barrier(self._rank, self.barrier_wait_code(loader))
@@ -155,7 +157,7 @@ class EpochBarrier:
                         termination.decide_stop_at_epoch_end(loader, epoch)
                     run_state.participant_tracker.leave_barrier(self._rank)
         # A worker that wakes up late has missed a request from within the epoch. Its part must not be from after it.
-        if run_state.checkpoint_step_at_epoch_end[0] == run_state.requested_checkpoint_step:
+        if should_save and run_state.checkpoint_step_at_epoch_end[0] == run_state.requested_checkpoint_step:
             self._components.checkpointer.save_if_due()
         # Skip workers that have not finished this epoch: their published losses are of an earlier epoch.
         finished_workers = [w for w in range(run_state.rank_limit) if run_state.finished_epochs(loader)[w] >= epoch]

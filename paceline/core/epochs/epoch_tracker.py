@@ -164,7 +164,7 @@ class EpochTracker:
             record.grad_version_at_replay_start = self._grad_version
             return False, 0, False
         self._return_untrained_leases(loader)
-        self.wait_at_pending_barriers()
+        self.wait_at_pending_barriers(should_save=not is_second)
         if not is_second:
             self._termination.raise_if_interrupted()  # the run may have stopped in a step after the last loop
         if is_training and not joins:
@@ -408,10 +408,10 @@ class EpochTracker:
             self._components.batch_gradients.load_latest_buffers()
         self._state_restorer.serve_state_requests()
 
-    def _wait_at_barrier(self, loader: int) -> None:
+    def _wait_at_barrier(self, loader: int, *, should_save: bool = True) -> None:
         before = self._progress.num_finished_epochs
         self.barrier.has_waited_for_peers = True
-        self.barrier.wait_at_epoch_end(loader)
+        self.barrier.wait_at_epoch_end(loader, should_save=should_save)
         if self._context.rank == 0 and self._progress.num_finished_epochs > before and self._components.dist_optimizers:
             self.replay.epoch_hashes.record_parameter_hash(
                 self._progress.num_finished_epochs, loader, self._components.dist_optimizers[0].parameters
@@ -484,11 +484,11 @@ class EpochTracker:
             if self._finish_epoch(loader, grad_version):
                 self.loaders.advance(loader, "defer barrier")
 
-    def wait_at_pending_barriers(self) -> None:
+    def wait_at_pending_barriers(self, *, should_save: bool = True) -> None:
         """Waits for the other workers at the end of each epoch that the script left with ``break``."""
         for loader in sorted(self.loaders.in_phases(LoopPhase.BARRIER_DUE, LoopPhase.REOPENED)):
             self.loaders.advance(loader, "enter barrier")
-            self._wait_at_barrier(loader)
+            self._wait_at_barrier(loader, should_save=should_save)
             if self.leftover_barrier.is_step_expected(is_last_epoch=False):
                 self.leftover_barrier.wait_for_leftover_step()
 

@@ -136,9 +136,8 @@ class ScriptLoopTracker:
         self._listener = listener
         self.loaders = ScriptLoaders()
         self.models: list[nn.Module] = []
-        self.compute_sums_before_leaving: Callable[[], list[PartingSum]] = (
-            list  # called if the worker leaves within an epoch
-        )
+        # Called if the worker leaves within an epoch.
+        self.compute_sums_before_leaving: Callable[[], list[PartingSum]] = list
         self.script_variables = VariableHooks()  # until ``start_restart_support``
         self.kept_numbers = KeptNumbers(
             runtime.script_state.kept_values,

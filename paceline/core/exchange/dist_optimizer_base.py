@@ -12,6 +12,7 @@ from torch.utils.hooks import RemovableHandle
 
 from paceline.config import Job
 from paceline.core.exchange.optimizer_spec import build_optimizer_spec
+from paceline.core.exchange.optimizer_state_view import OptimizerStateView
 from paceline.core.exchange.periods.period_factory import make_period
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params import optimizers
@@ -36,6 +37,7 @@ class DistOptimizerBase:
     lr_scale = 1.0  # the factor of ``--scale-lr`` for the next step
     # A sketch of the next update that was made in advance, or on another host; None: ``take_sketch`` makes it.
     pending_sketch: bytes | None = None
+    copy_shared_state: Callable[[], None] = staticmethod(lambda: None)  # to ``optimizer.state``
 
     def __init__(
         self,
@@ -111,7 +113,14 @@ class DistOptimizerBase:
         worker takes local steps."""
         if self.has_shared_optimizer_state and not self.period.takes_local_steps:
             self.optimizer.state.clear()
-            self._state_dict_hook_handle = self.optimizer.register_state_dict_pre_hook(lambda _: copy_state())
+            self.copy_shared_state = copy_state
+            self._state_dict_hook_handle = self.optimizer.register_state_dict_pre_hook(self._before_state_dict)
+
+    def _before_state_dict(self, optimizer: optim.Optimizer) -> None:
+        if isinstance(optimizer.state, OptimizerStateView):
+            optimizer.state.refresh()
+        else:
+            self.copy_shared_state()
 
     def after_initial_weights(self) -> None:
         """Called when a restarted script has the run's weights for good (``initial_weights.py``)."""

@@ -75,8 +75,14 @@ class LockstepSynchronizer(StepSynchronizer):
     ) -> None:
         # Compute each rank's term of the norm only once: afterwards, the other ranks overwrite their gradients with
         # clipped ones.
-        if self._memory.last_norm_response[worker] < request_seq:
+        if self._memory.last_norm_response[worker] >= request_seq:
+            return
+        if len(self.gradient_weight_by_rank(step, contributors)) == len(contributors):
             super()._write_partial_norm(request_seq, step, contributors, worker, norm_type)
+        else:  # a rank's gradient is not finite. A script may skip the step by that, as it would under torchrun
+            self._memory.worker_slots[worker].write_partial_norm(math.nan)
+            self._memory.last_norm_response[worker] = request_seq
+            self._run_state.notify(self._rank)
 
     def _next_norm_id(self, step: int) -> int:
         return self._last_norm_id

@@ -85,8 +85,9 @@ def build_optimizer_spec(
         if any(id(p) in row_wise_ids for p in group["params"]):
             continue  # the fused kernels take dense gradients only
         if "fused" in group_settings:
+            dtypes = [p.dtype for p in group["params"] if p.requires_grad]  # a proxy's optimizer has only these
             group_settings["fused"] = optimizers.should_use_fused(
-                optimizer_class, group_settings, [p.dtype for p in group["params"]], torch.device("cpu")
+                optimizer_class, group_settings, dtypes, torch.device("cpu")
             )
     encoded = optimizers.encode_hyperparameters(settings)
     elementwise = optimizers.is_elementwise(optimizer_class)

@@ -63,18 +63,6 @@ def analyze_liveness(code: CodeType, offset: int) -> Liveness:
     return Liveness(dead, dead - written[current], names - live[body])
 
 
-def reachable_instructions(code: CodeType, offset: int) -> list[dis.Instruction]:
-    """Returns the instruction at ``offset`` and all that can follow it, in the order of the code."""
-    graph = _control_flow_graph(code)
-    reached = set[int]()
-    pending = [graph.instruction_index(offset)]
-    while pending:
-        if (index := pending.pop()) not in reached:
-            reached.add(index)
-            pending += graph.successors[index]
-    return [graph.instructions[index] for index in sorted(reached)]
-
-
 def enclosing_loops(code: CodeType, offset: int) -> tuple[ForLoop, ...]:
     """Returns the ``for`` loops around the instruction at ``offset``, outermost first."""
     return _loops_and_stack_depth(code, offset)[0]

@@ -160,8 +160,13 @@ def run_user_program(forked: ForkArguments) -> None:
     config = forked.config
     if config.main_module_data is not None:
         assert forked.payload_fd is not None
+        rank = forked.context.rank
+        call = partial(_call_launched_function, rank, config.main_module_data, forked.payload_fd)
         with exit_forks_at_end():
-            _call_launched_function(forked.context.rank, config.main_module_data, forked.payload_fd)
+            if forked.context.job.is_ddp_script:
+                resolve_name(config.entry_points.ddp_function_runner)(call, rank, forked.context.job.workers)
+            else:
+                call()
     elif forked.context.job.is_ddp_script:
         resolve_name(config.entry_points.ddp_script_runner)(
             config.script, config.args, forked.context.rank, [""] * forked.context.job.workers

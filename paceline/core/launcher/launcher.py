@@ -43,6 +43,7 @@ from paceline.core.memory.channel import Channel
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import AWAITS_CONNECTION, RunState
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT
+from paceline.core.process.missing_files import choose_included_path
 from paceline.core.process.process_config import ProcessConfig, decode_job
 from paceline.core.steps.metric_rows import compute_times_per_step
 from paceline.protocol import effects, messages
@@ -334,6 +335,8 @@ class Launcher:
             case messages.EpochValuesLogged(epoch=epoch, loss=loss, num_samples=samples, values=values):
                 self._reporter.metrics_merger.add_epoch_end_values(epoch, rank, loss, samples, values)
             case messages.ProcessFailed(traceback=text):
+                path = choose_included_path(message.missing_path, self._config.file_snapshot)
+                message = msgspec.structs.replace(message, missing_path=path)
                 self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
                 if text and rank and self._first_failure is None:  # worker 0's log goes to the terminal
                     self._reporter.append_to_log(role, rank, text)

@@ -264,6 +264,7 @@ def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str) -> error
     if isinstance(error, errors.ScriptError):
         error.traceback = failure.traceback
         error.remote_host = failure.remote_host
+        error.missing_path = failure.missing_path
         error.fails_with_any_settings = failure.fails_with_any_settings
         error.exit_code = failure.exit_code or error.exit_code
     elif isinstance(error, errors.WorkersLost | errors.Interrupted):

@@ -12,14 +12,14 @@ from contextvars import ContextVar
 
 import torch.distributed as dist
 
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, UnsupportedStepError
 
 # The name of the custom optimizer class whose step this thread is running, or "".
 stepping_class_name = ContextVar("stepping_class_name", default="")
 
 
 def collectives_error(class_name: str) -> ConfigError:
-    return ConfigError(
+    return UnsupportedStepError(
         f"{class_name} uses torch.distributed in its step(), which paceline does not support",
         why="a collective such as all_gather needs all ranks, but one process takes the step for all workers",
         fix="use the optimizer's class for a single device, such as SingleDeviceMuon or torch.optim.Muon; it gets the "

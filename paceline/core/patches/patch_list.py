@@ -118,7 +118,7 @@ LOADER_PROCESS_INFO = Patch(
 REMOTE_LOOKUPS = Patch(
     *_in_each("os", "stat lstat listdir scandir"),
     when=_ON_SEVERAL_MACHINES,
-    why="the script finds the first machine's files, and those that worker 0 has saved",
+    why="the script finds the first machine's files, and those that other workers have saved",
 )
 SNAPSHOT_IMPORTS = Patch(
     *_in_each("importlib.machinery", "SourceFileLoader.get_data SourceFileLoader.path_stats"),
@@ -187,7 +187,16 @@ REMOTE_FILES = Patch(
     "torch.distributed:barrier",
     "sys:addaudithook",
     when=_ON_SEVERAL_MACHINES,
-    why="a file is copied when the script reads it, and what worker 0 saves reaches the others after a barrier",
+    why="a file is copied when the script reads it, and what a worker saves reaches the others after a barrier",
+)
+SETUP_END = Patch(
+    "torch:save",
+    "safetensors.torch:serialize_file",
+    "os:mkdir",
+    "sys:addaudithook",
+    "torch.autograd:backward",
+    when="in the process that prepares an invited machine for an unchanged script",
+    why="that process only loads the model and the data; it ends before it trains or changes a file",
 )
 HUB_FALLBACK = Patch(
     "huggingface_hub.utils._http:get_session",
@@ -368,9 +377,18 @@ OBSERVED_EVALUATIONS = Patch(
     why="a snapshot follows an evaluation or a save, so that a replay need not repeat it",
 )
 LOADER_POSITIONS = Patch(
-    *_in_each("torch.utils.data", "DataLoader.__init__ DataLoader.__iter__"),
+    *_in_each("torch.utils.data", "DataLoader.__new__ DataLoader.__init__ DataLoader.__iter__"),
     when=_IN_UNCHANGED_SCRIPTS,
-    why="a restarted script skips to its position in the epoch",
+    why="a restarted script skips to its position in the epoch, also with a subclass's own iterator",
+)
+_UNTIL_FIRST_STEP = f"{_IN_UNCHANGED_SCRIPTS}, until its first step"
+PYTHON_SEED = Patch("random:seed", when=_UNTIL_FIRST_STEP, why="a restarted script gets the same seeds from Python")
+NUMPY_SEED = Patch("numpy.random:seed", when=_UNTIL_FIRST_STEP, why="a restarted script gets the same seeds from NumPy")
+TORCH_SEEDS = Patch(
+    *_in_each("torch torch.random", "manual_seed seed"),
+    *_in_each("torch.cuda", "manual_seed manual_seed_all"),
+    when=_UNTIL_FIRST_STEP,
+    why="a restarted script gets the same seeds from torch, and so the same initial weights",
 )
 GRADIENT_READS_BEFORE_STEP = Patch(
     "torch.nn:Parameter.grad",
@@ -407,12 +425,14 @@ REFUSED_STRATEGIES = Patch(
 )
 TORCH_GROUPS = Patch(
     "torch.distributed.rendezvous:_create_c10d_store",
-    "torch.distributed:barrier",
+    *_in_each("torch.distributed", "barrier all_gather_object gather_object scatter_object_list"),
+    "torch.distributed.distributed_c10d:broadcast",  # for broadcast_object_list
     "torch.distributed.algorithms.join:Join.__enter__",
     "torch.distributed.pipelining.schedules:_PipelineSchedule._compute_loss",
     "torch.optim:Optimizer._patch_step_function",
+    "torch.autograd:backward",
     when=f"{_IN_UNCHANGED_SCRIPTS}, with --process-groups torch",
-    why="ranks meet in the run's store and get worker 0's files; losses and each optimizer class's step are observed",
+    why="ranks meet in the run's store and get each other's files; losses and each optimizer class's step are observed",
 )
 ACCELERATE = Patch(
     "accelerate.state:AcceleratorState.__init__",

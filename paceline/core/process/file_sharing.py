@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
@@ -12,15 +13,25 @@ class FileSharing:
     def before_step(self) -> None: ...
 
     def around_collective(self) -> AbstractContextManager[None]:
-        """After the block, this worker reads the files that worker 0 has written before its own block."""
+        """Wraps a collective, such as a barrier. After it, this worker sees the files that others wrote before it."""
         return nullcontext()
 
     def fetch(self, path: Path) -> Path:
         """Returns where this machine has a file or directory that paceline is to read for the script."""
         return path
 
+    def locate(self, path: str) -> str:
+        """Returns the copy that the script has read in place of this absolute path, or else the path."""
+        return path
+
+    def is_saved(self, path: str) -> bool:
+        """True if a worker on any machine has written the file at this absolute path in this run."""
+        return False
+
     def record_save(self, path: Path) -> None:
         """Notes a file that paceline is to write for the script."""
 
 
 current = FileSharing()
+# Returns a function that a DataLoader's process calls if it is no fork, and so lacks the hooks.
+prepare_spawned_loader: Callable[[], Callable[[], None] | None] = lambda: None  # noqa: E731

@@ -81,7 +81,11 @@ class FileSnapshot(msgspec.Struct, frozen=True):
             for path, digest in self.hashes.items()
             if path.endswith(PROGRAM_SUFFIXES) or path == self.script
         }
-        contents = {path: self.contents[path] for path in hashes if not path.endswith(SETTINGS_SUFFIXES)}
+        contents = {
+            path: text
+            for path, text in self.contents.items()
+            if path in hashes and not path.endswith(SETTINGS_SUFFIXES)
+        }
         return replace(self, hashes=hashes, data_hashes={}, contents=contents)
 
 
@@ -179,6 +183,8 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
     run_end_ns = _last_event_ns(old, directory)
     unmatched = {new.path_relative_to_script(path): path for path in hashes}
     for path, old_hash in (old.hashes | old.data_hashes).items():
+        if directory.name in Path(path).parent.parts[-1:]:  # version 0.7.0 took the run's lock for the script's
+            continue
         name = old.path_relative_to_script(path)
         if path == old.script or (name not in unmatched and path in hashes):
             name = new.path_relative_to_script(new.script if path == old.script else path)

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.core.patches import patch_list
+from paceline.core.process import file_sharing
 from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, FileSnapshot
 from paceline.core.process.input_fingerprints import (
     MachinePaths,
@@ -129,7 +130,8 @@ class InputRecorder:
             found.packages.update(islice(find_package_versions(modules - {"paceline"}).items(), MAX_INPUTS))
             start_ns = process_start_time_ns()
             for name, path in self._list_files() if self._shares_data else ():
-                if (fingerprint := fingerprint_file(path)) and not start_ns < fingerprint[1] <= time.time_ns():
+                fingerprint = fingerprint_file(file_sharing.current.locate(path))
+                if fingerprint and not start_ns < fingerprint[1] <= time.time_ns():
                     recent_files.extend([name] * (self._snapshot.taken_ns < fingerprint[1] <= start_ns))
                     found.files[name] = fingerprint[0]
                 yield

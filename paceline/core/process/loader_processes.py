@@ -21,6 +21,7 @@ from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter
 
 from paceline.core.patches import patch_list
+from paceline.core.process import file_sharing
 from paceline.core.process.worker_signals import blocked_job_signals, shield_from_job_signals
 from paceline.system.system_calls import pidfd_open
 
@@ -33,9 +34,10 @@ def shield_loaders_from_sigterm() -> None:
 
     def shielded_init(iterator: Any, loader: DataLoader[Any]) -> None:
         user_init_fn = loader.worker_init_fn
-        loader.worker_init_fn = partial(_init_loader_process, user_init_fn, os.getpid())
         # Other start methods may start multiprocessing's own forkserver, which would keep the signals blocked.
         is_fork = (loader.multiprocessing_context or multiprocessing).get_start_method() == "fork"
+        share_files = None if is_fork else file_sharing.prepare_spawned_loader()
+        loader.worker_init_fn = partial(_init_loader_process, user_init_fn, share_files, os.getpid())
         try:
             with blocked_job_signals() if is_fork else nullcontext():
                 original_init(iterator, loader)
@@ -47,9 +49,13 @@ def shield_loaders_from_sigterm() -> None:
     patch_list.SHIELDED_LOADERS.replace("__init__", shielded_init)
 
 
-def _init_loader_process(user_init_fn: Callable[[int], None] | None, parent_pid: int, worker_id: int) -> None:
+def _init_loader_process(
+    user_init_fn: Callable[[int], None] | None, share_files: Callable[[], None] | None, parent_pid: int, worker_id: int
+) -> None:
     shield_from_job_signals()
     exit_with_process(parent_pid)  # torch's watchdog does not notice if the parent dies during this function
+    if share_files is not None:
+        share_files()
     if user_init_fn is not None:
         user_init_fn(worker_id)
 

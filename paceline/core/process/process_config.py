@@ -28,6 +28,7 @@ class EntryPoints(msgspec.Struct, frozen=True):
 
     preloaded_modules: tuple[str, ...] = ()  # imported once by the forkserver, not by each worker
     ddp_script_runner: str = ""  # runs a torchrun script; called with (script, args, local_rank, host_by_rank)
+    ddp_function_runner: str = ""  # the same for a launched function; called with (call, rank, num_ranks)
     embedding_monitor: str = ""  # a subclass of ``EmbeddingServerHandle``, for the launcher
 
 

@@ -201,8 +201,8 @@ def _walk_directory(directory: Path) -> Iterator[Path]:
     pending = deque([directory])
     while pending:
         directory = pending.popleft()
-        if os.path.exists(directory / "run.json") and os.path.exists(directory / "config.toml"):
-            continue
+        if sum(os.path.exists(directory / name) for name in ("lock", "config.toml", "run.json")) > 1:
+            continue  # a run creates these in this order
         with suppress(OSError), os.scandir(directory) as entries:
             for name in sorted(entry.name for entry in islice(entries, _MAX_DIRECTORY_ENTRIES)):
                 if not name.startswith(".") and is_user_path(directory / name):

@@ -30,7 +30,7 @@ from typing import Any
 
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.patches import patch_list
-from paceline.core.process import input_recorder
+from paceline.core.process import file_sharing, input_recorder
 from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, WRITTEN_MARKER, FileSnapshot, hash_file
 from paceline.core.process.input_fingerprints import CHECK_THREAD_NAME
 from paceline.core.process.referenced_files import MAX_FILE_BYTES, MAX_TOTAL_BYTES
@@ -158,6 +158,7 @@ class SnapshotFileHooks:
                 path not in self._paths_differing_at_start
                 or version != self._initial_file_version_by_path[path]
                 or self._has_marker(_REREAD_MARKER, key)
+                or file_sharing.current.is_saved(path)
             ):
                 return None
             if self._run_directory is None and version is not None and version[-1] > self._snapshot.taken_ns:
@@ -362,7 +363,7 @@ class SnapshotFileHooks:
             recorder = input_recorder.current_recorder
             if recorder is not None and version[-1] <= self._snapshot.taken_ns and recorder.add_file(file):
                 return  # this machine had another file from the start, which the comparison of inputs reports
-        if self._has_marker(WRITTEN_MARKER, key):
+        if self._has_marker(WRITTEN_MARKER, key) or file_sharing.current.is_saved(os.path.abspath(file)):
             return
         why = self._no_content_reason if Path(key).suffix or key in self._snapshot.data_hashes else _NO_SUFFIX_REASON
         if path is not None and key in self._snapshot.contents:

@@ -1,8 +1,8 @@
-"""Finds the files and environment variables that the user's modules read, from their source. Runs no user code.
+"""Finds the files and environment variables that the user's modules use, from their source. Runs no user code.
 
 This covers reads that no hook sees: those of native libraries, and under torchrun those before ``paceline.init``. A
-path counts if it reaches a call such as ``read_table`` or ``load``, and no call such as ``save``. Scopes are ignored:
-a name stands for all values that any variable, attribute, parameter or option of that name gets.
+path is read if it reaches a call such as ``read_table`` or ``load``, and written if it reaches one such as ``save``.
+Scopes are ignored: a name stands for all values that any variable, attribute, parameter or option of that name gets.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import islice, pairwise, product
+from typing import NamedTuple
 
 from paceline.core.process.script_source import parse_statements
 
@@ -21,10 +23,20 @@ RANK_NAME_PATTERN = re.compile(r"rank$|process_index|is_\w*(main|master)|master_
 _READ_CALL_PATTERN = re.compile(r"read|(?<!down)(?<!up)load|open|scan_|parse_|from|connect|map$|File$|[dD]ataset$")
 _WRITE_CALL_PATTERN = re.compile(r"save|[wW]rite|dump|export|^to_|^sink_|remove|unlink|rmtree|Arguments$|Checkpoint$")
 _WRITE_MODE_PATTERN = re.compile(r"[wax][bt+]*")
+_OUTPUT_NAME_PATTERN = re.compile(r"(^|[_.])(out|output|save)($|_?(dir|directory|file|folder|path)$)", re.IGNORECASE)
 _JOIN_CALLS = frozenset({"join", "joinpath", "Path"})
 _IDENTITY_CALLS = frozenset({"str", "fspath", "abspath", "realpath", "resolve", "absolute", "expanduser"})
 _UNKNOWN = "*"
 _MAX_VALUES = 16  # of one expression
+
+
+class AccessedPaths(NamedTuple):
+    """The paths that the source reads and writes; a "*" stands for an unknown part. ``read_by_all`` has the reads that
+    are outside any ``if`` that tests the rank."""
+
+    read: list[str]
+    read_by_all: list[str]
+    written: set[str]  # absolute
 
 
 class SourceInputs:
@@ -36,11 +48,14 @@ class SourceInputs:
         words = [part for word in args for part in word.split("=", 1)]
         self._values_by_name = {_option_name(flag): [value] for flag, value in pairwise(words) if flag[:2] == "--"}
         self._nodes = list[tuple[ast.AST, bool]]()  # each with True if all ranks run it
+        self._strings = list[ast.Constant]()
         for path, content in sources.items():
             for node, is_common in _walk(parse_statements(content)):
                 if isinstance(node, ast.Name) and node.id == "__file__":
                     node.id = path
                     self._values_by_name[path] = [path]
+                elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+                    self._strings.append(node)
                 elif not isinstance(node, ast.Name | ast.Constant | ast.Attribute | ast.expr_context):
                     self._nodes.append((node, is_common))
         parameters = {
@@ -71,10 +86,34 @@ class SourceInputs:
                     read.update(self._evaluate(key))
         return read - assigned
 
+    def find_path_candidates(self) -> set[str]:
+        """Returns the source's string literals and the script's arguments, except keys of dicts. For a glob pattern
+        such as "data/*.csv", also returns its directory."""
+        keys = {key for node, _ in self._nodes for key in _find_dict_keys(node)}
+        words = {str(node.value) for node in self._strings if not (node in keys and str(node.value).isidentifier())}
+        words.update(word.rpartition("=")[2] for word in self._args)
+        return words | {word.partition("*")[0].rpartition("/")[0] for word in words if "*" in word}
+
+    def find_assigned_strings(self, name: str) -> list[str]:
+        """Returns the strings that the source assigns to a variable, dict key or option of this name."""
+        return [value for value in self._evaluate(ast.Name(name)) if _UNKNOWN not in value]
+
+    def find_output_options(self) -> set[str]:
+        """Returns the values of names such as ``output_dir``."""
+        names = filter(_OUTPUT_NAME_PATTERN.search, [*self._expressions_by_name, *self._values_by_name])
+        assignments = (word.rpartition("=") for word in self._args)
+        values = {value for name, _, value in assignments if _OUTPUT_NAME_PATTERN.search(_option_name(name))}
+        return values.union(*map(self.find_assigned_strings, names))
+
     def find_files(self) -> Iterator[str]:
-        """Yields the paths that all ranks read. They may not exist."""
-        read = list[str]()
-        written = set[str]()
+        """Yields the paths that all ranks read, and none writes. They may not exist."""
+        paths = self.find_accessed_paths()
+        for path in dict.fromkeys(paths.read_by_all):
+            if not any(fnmatchcase(f"{os.path.abspath(path)}/", f"{pattern}/*") for pattern in paths.written):
+                yield path
+
+    def find_accessed_paths(self) -> AccessedPaths:
+        found = AccessedPaths([], [], set())
         for node, is_common in self._nodes:
             if not isinstance(node, ast.Call):
                 continue
@@ -83,14 +122,13 @@ class SourceInputs:
                 arguments = [*_receiver(node), *node.args, *(keyword.value for keyword in node.keywords)]
                 paths = [os.path.expanduser(path) for each in arguments for path in self._evaluate(each)]
                 if is_write or any(map(_WRITE_MODE_PATTERN.fullmatch, paths)):
-                    written.update(os.path.abspath(path) for path in paths if re.search(r"\w", path))
-                elif is_common:
-                    read += paths
-                    if name == "from_pretrained":
-                        read += map("/".join, product(paths, ("config.json", "tokenizer.json", "model.safetensors")))
-        for path in dict.fromkeys(read):
-            if not any(fnmatchcase(f"{os.path.abspath(path)}/", f"{pattern}/*") for pattern in written):
-                yield path
+                    found.written.update(os.path.abspath(path) for path in paths if re.search(r"\w", path))
+                    continue
+                if name == "from_pretrained":
+                    paths += [*map("/".join, product(paths, ("config.json", "tokenizer.json", "model.safetensors")))]
+                found.read.extend(paths)
+                found.read_by_all.extend(paths if is_common else ())
+        return found
 
     def _iter_bindings(self, node: ast.AST, parameters: dict[str, list[str]]) -> Iterable[tuple[str, ast.expr]]:
         match node:
@@ -113,13 +151,17 @@ class SourceInputs:
                     return product([name], [*map(ast.Constant, words)] or defaults)
                 is_given = any(_last_name(flag) in self._args for flag in flags)
                 return () if is_given else product((_option_name(_last_name(flag)) for flag in flags), defaults)
+            case ast.Call(func=ast.Attribute(attr="setdefault"), args=[key, value]):
+                return [(_last_name(key), value)]
             case ast.Call(func=function, args=values):
                 return zip(parameters.get(_last_name(function), ()), values, strict=False)
         return ()
 
     def _evaluate(self, node: ast.expr) -> list[str]:
         """Returns the strings that an expression may give, with "*" for unknown parts."""
-        return [*dict.fromkeys(islice(self._iter_values(node), _MAX_VALUES))] or [_UNKNOWN]
+        with suppress(RecursionError):
+            return [*dict.fromkeys(islice(self._iter_values(node), _MAX_VALUES))] or [_UNKNOWN]
+        return [_UNKNOWN]
 
     def _iter_values(self, node: ast.expr) -> Iterable[str]:
         if (key := _environment_key(node)) is not None:
@@ -160,6 +202,15 @@ def _walk(statements: Iterable[ast.AST]) -> list[tuple[ast.AST, bool]]:
         are_children_common = is_common and not any(map(RANK_NAME_PATTERN.search, names))
         nodes += [(child, are_children_common) for child in ast.iter_child_nodes(node)]
     return nodes
+
+
+def _find_dict_keys(node: ast.AST) -> Sequence[ast.AST | None]:
+    match node:
+        case ast.Dict(keys=keys):
+            return keys
+        case ast.Subscript(slice=key) | ast.Call(func=ast.Attribute(attr="get" | "getenv" | "pop"), args=[key, *_]):
+            return [key]
+    return []
 
 
 def _environment_key(node: ast.AST) -> ast.expr | None:

@@ -27,7 +27,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote, trainable_parameters
 from paceline.core.patches import patch_list
 from paceline.core.patches.patch import undecorated
-from paceline.errors import ConfigError
+from paceline.errors import UnsupportedStepError
 
 Tensors = torch.Tensor | Iterable[torch.Tensor]
 
@@ -201,7 +201,7 @@ def _global_grad_norm(
     num_wrapped = sum(p is not None and p.grad is not None for params in selected for p in params)
     num_gradients = len(set(map(id, gradients)))
     if num_wrapped != num_gradients and not _belong_to_wrapped_optimizers(gradients):
-        raise ConfigError(
+        raise UnsupportedStepError(
             f"clip_grad_norm_ got {num_gradients} gradients, but {num_gradients - num_wrapped} of them belong to no "
             f"wrapped optimizer",
             why="only gradients of wrapped optimizers are averaged over the workers, and the norm is of the average",

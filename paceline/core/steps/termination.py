@@ -355,7 +355,7 @@ class TrainingTermination:
         if self._run_state.is_interrupted:  # the script may reach its end before a step could stop it
             is_cut_short = self._run_state.stop_overdue[0] or any(self._run_state.permanently_lost)
             is_wanted = self.global_end_status != _INTERRUPTED and not is_cut_short
-        if is_wanted and self._progress.num_global_updates and not self.has_left_run:
+        if is_wanted and self._dist_optimizers and self._progress.num_global_updates and not self.has_left_run:
             if with_shared_state and not self._progress.is_synchronous:
                 for dist_optimizer in self._dist_optimizers:
                     dist_optimizer.refresh_parameters()  # brings the step count up to date with other workers' steps

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-from collections import UserDict, deque
+from collections import ChainMap, UserDict, deque
 from functools import cache
-from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, NoneType, SimpleNamespace
+from types import (
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    NoneType,
+    SimpleNamespace,
+)
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn, optim
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import ConcatDataset, DataLoader, Subset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
 from paceline.core.interpreter.stack_frames import UNSET, cell_value, is_user_code
 from paceline.core.process.user_traceback import cache_until_user_code_changes, defining_module_name, is_user_module
@@ -66,7 +74,7 @@ def state_attributes(value: Any) -> dict[str, Any] | None:
         }
     if issubclass(value_type, _DATASET_WRAPPERS) and not is_captured_library(defining_module_name(value_type)):
         return {name: vars(value)[name] for name in ("dataset", "datasets", "collate_fn") if name in vars(value)}
-    if not (can_capture_attributes(value_type) or (_has_state_dict(value_type) and _holds_only_data(value))):  # type: ignore[arg-type]
+    if not (can_capture_attributes(value_type) or _is_stateful_data(value) or _holds_stateful_data(value)):
         return None
     attributes = dict(vars(value)) if value_type.__dictoffset__ else {}
     if issubclass(value_type, torch.amp.GradScaler):
@@ -128,7 +136,30 @@ def _has_state_dict(value_type: type) -> bool:
 def _holds_only_data(value: Any) -> bool:
     """True if all of the object's attributes are plain data. A trainer's progress bar, for example, gives False: its
     counters must match another object, which is not restored."""
-    return all(isinstance(attribute, _DATA_CLASSES) for attribute in getattr(value, "__dict__", {}).values())
+    return all(issubclass(type(attribute), _DATA_CLASSES) for attribute in getattr(value, "__dict__", {}).values())
+
+
+def _is_stateful_data(value: Any) -> bool:
+    kind: type = type(value)
+    return _has_state_dict(kind) and _holds_only_data(value)
+
+
+def _holds_stateful_data(value: Any) -> bool:
+    """True for a library's object that has only data, and objects with a ``state_dict``. Opacus's ``PrivacyEngine``
+    holds its accountant in this way."""
+    value_type: type = type(value)
+    if not _has_plain_dict(value_type) or defining_module_name(value_type).startswith("paceline."):
+        return False
+    attributes = list(vars(value).values())  # a thread of the library may add one
+    others = [each for each in attributes if not issubclass(type(each), (*_DATA_CLASSES, Dataset))]
+    return bool(others) and all(map(_is_stateful_data, others))
+
+
+@cache
+def _has_plain_dict(value_type: type) -> bool:
+    """True if ``vars()`` of an instance runs none of its code. A lazy module or a proxy would load its target."""
+    members = ChainMap(*(dict(vars(base)) for base in value_type.__mro__ if base is not object))
+    return "__getattribute__" not in members and type(members.get("__dict__")) is GetSetDescriptorType
 
 
 def can_create_instance(value_type: type) -> bool:

@@ -73,6 +73,10 @@ class ValueRestorer:
         except Exception:  # noqa: BLE001  also of the script's own subclass of a container
             self.failure_reason_by_path[path] = MISMATCH_REASON
 
+    def set_value(self, path: VariablePath, value: Any) -> None:
+        with suppress(LookupError):  # ``restore_value`` reports the path
+            _set_child(self._resolve_owner_and_value(path)[0], path[-1], value)
+
     def record_failure_if_different(self, path: VariablePath, value: DescribedValue, reason: str) -> None:
         """Records a failure for ``reason`` unless the script has this value already."""
         with suppress(LookupError):

@@ -232,6 +232,10 @@ class VariableTracker:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
         return failures | dict.fromkeys(stale_paths, ADDRESS_REASON) | restorer.failure_reason_by_path | text_failures
 
+    def set_value(self, path: VariablePath, value: Any) -> None:
+        view = self.current_view()
+        ValueRestorer(view.scopes, view.value_capture).set_value(path, value)
+
     def _resolve_texts(self, changes: Sequence[VariableChange]) -> tuple[list[VariableChange], dict[VariablePath, str]]:
         resolved = list[VariableChange]()
         failures = dict[VariablePath, str]()

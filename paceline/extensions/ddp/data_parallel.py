@@ -26,6 +26,7 @@ from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, ten
 # Buffers are compared between ranks in the first few forward passes, then once every _COMPARISON_INTERVAL passes.
 _NUM_FIRST_COMPARISONS = 4
 _COMPARISON_INTERVAL = 64
+_MAX_CHANGING_BYTES = 1 << 18  # a larger buffer that is the same on all ranks is a queue, which a replay fills right
 BROADCAST_CALL = "the broadcast of DistributedDataParallel's buffers"
 COMPARISON_CALL = "the comparison of DistributedDataParallel's buffers"
 _UNSUPPORTED_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision", "device_mesh")
@@ -53,13 +54,15 @@ class ModelTrainer(Protocol):
 
 
 class BufferBroadcaster:
-    """Broadcasts only the model buffers that differ between ranks. Constant buffers, such as masks, cost nothing."""
+    """Broadcasts only the model buffers that differ between ranks, and small ones that change, such as spectral norm's,
+    since a replay would compute them from newer weights. Constant buffers, such as masks, cost nothing."""
 
     def __init__(self, model: nn.Module) -> None:
         self._slots = [(layer._buffers, name) for layer in model.modules() for name in layer._buffers]
         norms = {id(m._buffers) for m in model.modules() if isinstance(m, nn.modules.batchnorm._NormBase)}
-        # ``differs``: for each buffer, True if it belongs to a batch norm or has ever differed between the ranks.
+        # ``differs``: for each buffer, True if it belongs to a batch norm, or a comparison has found a difference.
         self.state = SimpleNamespace(num_syncs=0, differs=[id(buffers) in norms for buffers, _ in self._slots])
+        self._last_checksums = list[int]()
 
     def differing_buffers(self) -> list[Tensor]:
         tensors = (buffers.get(name) for buffers, name in itertools.compress(self._slots, self.state.differs))
@@ -79,12 +82,24 @@ class BufferBroadcaster:
 
     def _compare_between_ranks(self, log: ReplayLog) -> None:
         def find_differences(parts: list[bytes]) -> bytes:
-            return bytes(len(set(checksums)) > 1 for checksums in zip(*map(msgspec.msgpack.decode, parts), strict=True))
+            by_buffer = zip(*map(msgspec.msgpack.decode, parts), strict=True)
+            return bytes(len(set(checksums)) > 1 or None in checksums for checksums in by_buffer)
 
         pairs = list(zip(self._slots, self.state.differs, strict=True))
         checksums = [0 if differs else _checksum_buffer(buffers.get(name)) for (buffers, name), differs in pairs]
-        found = log.collective(COMPARISON_CALL, msgspec.msgpack.encode(checksums), find_differences)
+        reports = [
+            None if last != checksum and _is_small(buffers.get(name)) else checksum
+            for (buffers, name), last, checksum in zip(
+                self._slots, self._last_checksums or checksums, checksums, strict=True
+            )
+        ]
+        self._last_checksums = checksums
+        found = log.collective(COMPARISON_CALL, msgspec.msgpack.encode(reports), find_differences)
         self.state.differs = [differs or bool(is_new) for (_, differs), is_new in zip(pairs, found, strict=True)]
+
+
+def _is_small(buffer: Tensor | None) -> bool:
+    return buffer is not None and is_plain_dense(buffer) and buffer.nbytes <= _MAX_CHANGING_BYTES
 
 
 def _checksum_buffer(buffer: Tensor | None) -> int:

@@ -43,16 +43,19 @@ from paceline.extensions.ddp.local_rank_change import LocalRankChange
 from paceline.extensions.ddp.metric_states import MetricStates
 from paceline.extensions.ddp.peer_copies import PeerCopier
 from paceline.extensions.ddp.plain_models import PlainModels
-from paceline.extensions.ddp.refusals import refuse, require_torch_groups
+from paceline.extensions.ddp.recorded_seeds import SeedRecorder
+from paceline.extensions.ddp.refusals import can_use_torch_groups, refuse, require_torch_groups
 from paceline.extensions.ddp.replay_differences import ReplayDifferences, ReplayedSteps
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replay_warnings import ReplayWarnings
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter
+from paceline.extensions.ddp.subclass_batches import follow_loader_subclasses
 from paceline.extensions.ddp.torch_hooks import live_optimizers
+from paceline.extensions.ddp.unknown_updates import UnknownUpdateDetector, trains_nothing
 from paceline.extensions.ddp.weight_edits import WeightEditTracker
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
-from paceline.protocol.messages import UNWRAPPED
+from paceline.protocol.messages import SHOW_ONCE, UNWRAPPED
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # size limit for recording one output tensor of a model
 _EVALUATION_LABEL = "what follows from an evaluation"
@@ -74,7 +77,7 @@ class DdpWorker(Worker):
         self._lockstep = runtime.lockstep_calls
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=False)  # see gradient_reads.py
         self.log = ReplayLog(runtime)
-        self._local_rank_change = LocalRankChange(self.log)
+        self.local_rank_change = LocalRankChange(self.log, self.job, self.rank)
         self.models = list[nn.Module]()
         self.is_exact = self.job.pace.averages_gradients
         self.has_true_outputs = self.is_exact  # True as long as every model output has been recorded for a replay
@@ -83,13 +86,16 @@ class DdpWorker(Worker):
         self.buffer_broadcaster_by_model = dict[nn.Module, BufferBroadcaster]()
         self._last_buffer_broadcast_step = 0  # only with local steps
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self._after_training_epoch)
+        follow_loader_subclasses(self._loaders)
+        self._seeds = SeedRecorder(self.log)
+        self._unknown_updates = UnknownUpdateDetector()
         self._gradient_averager = None
         if self.job.workers > 1 and self.is_exact and not self.job.uses_torch_groups:
             averages = GradientAverages(
                 self.log, self._lockstep.allreduce, self.job.workers, self.models, self._report_unrecorded_gradients
             )
             self._gradient_averager = BackwardAverager(
-                self.log, self.job.workers, averages, self._notify_of_gradient_reads
+                self.log, self.job.workers, averages, self._notify_of_gradient_reads, self._on_unaveraged_gradient_read
             )
             self._gradient_averager.before_average = self._sketch_own_gradients
         self._metric_states = MetricStates(self.models)
@@ -139,6 +145,9 @@ class DdpWorker(Worker):
         self._replay_warnings = ReplayWarnings(self.rank, runtime.show_notice)
         self._has_warned_of_unwrapped_step = False
         self._num_backward_passes = 0
+        self._passes_at_step_by_index = dict[int, int]()  # the number of backward passes at an optimizer's last step
+        self._stepped_registrations = set[int]()
+        self._has_warned_of_unknown_update = False
         lookups = self.log.find_remembered(_LOOKUPS_CALL) if self.log.has_steps_to_replay else None
         first_lookups = None if lookups is None else msgspec.msgpack.decode(lookups, type=FileLookups)
         self._file_hider = NewFileHider(
@@ -173,7 +182,7 @@ class DdpWorker(Worker):
     def _broadcast_and_add_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
         if not self.models:
             # The script may seed by LOCAL_RANK. That does no harm, since the broadcast replaces these weights.
-            may_differ = self.rank > 0 and self._local_rank_change.has_changed
+            may_differ = self.rank > 0 and self.local_rank_change.has_changed
             self._check_initial_weights("DistributedDataParallel", list(model.parameters()), may_differ=may_differ)
         self._num_registrations += 1
         tensors = [*model.named_parameters(), *(model.named_buffers() if sync_buffers else ())]
@@ -194,6 +203,9 @@ class DdpWorker(Worker):
             self.models.append(model)
         self.runtime.script_state.models = list(self.models)
         self.shared_param_ids.update(map(id, model.parameters()))
+        if self.job.workers > 1 and not self.job.keeps_own_weights:
+            stepped = [self.dist_optimizers[index].optimizer for index in self._passes_at_step_by_index]
+            self._unknown_updates.add_model(model, stepped)
 
     def _check_initial_weights(self, name: str, parameters: Sequence[Tensor], *, may_differ: bool = False) -> None:
         fingerprint = b"%d" % params_fingerprint(parameters)
@@ -211,8 +223,10 @@ class DdpWorker(Worker):
                 num_shared = len(parameters)
             if inner_optimizers(optimizer) != [optimizer] or not (num_shared or (parameters and self.job.workers == 1)):
                 continue
-            if 0 < num_shared < len(parameters) and self.rank == 0:
-                self.runtime.show_notice(_PARTLY_SHARED_WARNING)
+            if 0 < num_shared < len(parameters) and self.job.workers > 1:
+                self._prefer_torch_groups("an optimizer that also trains parameters outside DistributedDataParallel")
+                if self.rank == 0:
+                    self.runtime.show_notice(_PARTLY_SHARED_WARNING)
             if not self.dist_optimizers:  # the script may have loaded a checkpoint into DistributedDataParallel
                 self._check_initial_weights("the first forward pass", optimizer.param_groups[0]["params"])
             live_optimizers.mark_wrapped(optimizer)
@@ -240,14 +254,17 @@ class DdpWorker(Worker):
             dist_optimizer = super().register_optimizer(optimizer, names, sparse_param_ids, replaces=replaces)
         index = len(self.dist_optimizers) - 1 if replaces is None else replaces
         self._registration_by_index[index] = self.log.register_optimizer(index)
+        self._unknown_updates.add_optimizer(optimizer)
         self._num_registrations += 1
         self._must_snapshot = True
         self._end_replay_if_complete(has_stepped=False)
         return dist_optimizer
 
-    def check_unwrapped_step(self, optimizer: optim.Optimizer) -> None:
+    def check_unwrapped_step(self, optimizer: optim.Optimizer, has_closure: bool) -> None:
         """Handles a step of an unwrapped optimizer. Raises ConfigError, unless the optimizer trains only rank-local
         parameters in a script that also has a DDP model. A script without torch.distributed only gets a warning."""
+        if trains_nothing(optimizer) and not has_closure:
+            return
         if self.job.script_kind == "plain" and not (self.dist_optimizers or dist.is_initialized()):
             live_optimizers.mark_wrapped(optimizer)  # ignores this optimizer from now on
             if self.rank == 0 and not self._has_warned_of_unwrapped_step:
@@ -258,16 +275,45 @@ class DdpWorker(Worker):
                     self.runtime.show_notice(_NOT_SAVED_WARNING)
             return
         if not self.shared_param_ids.isdisjoint(map(id, parameter_set(optimizer))) or self.job.workers == 1:
-            refuse("an optimizer's first step with a closure, or without a backward pass", why=_TAKEOVER_REASON)
+            require_torch_groups(
+                "an optimizer's first step with a closure, or without a backward pass", _TAKEOVER_REASON
+            )
         if not self.models and dist.is_initialized():
             require_torch_groups("optimizer.step() without DistributedDataParallel")
         if not self.models:
             why = "paceline averages, saves and restores only the weights of models in DistributedDataParallel"
             refuse("optimizer.step() without DistributedDataParallel", why=why)
 
+    # --- the fallback to torch's process groups ---
+
+    def _prefer_torch_groups(self, what: str) -> None:
+        """Starts the run again on them, unless that would lose steps or the options rule them out."""
+        is_new_run = not self.runtime.variable_calls.restart_reason
+        if is_new_run and self.log.num_steps <= FIRST_STEP_BEFORE_SKIP and can_use_torch_groups(self.job):
+            require_torch_groups(what)
+
+    def _on_unaveraged_gradient_read(self, location: str) -> None:
+        self._prefer_torch_groups(f"a library that reads p.grad, in {location}")
+
+    def _check_for_unknown_updates(self, *, has_script_ended: bool = False) -> None:
+        """Raises ConfigError if the ranks would train apart."""
+        self._unknown_updates.compare_weights(has_script_ended=has_script_ended)
+        if not self._unknown_updates.has_found_update:
+            return
+        what = "weight updates without a torch.optim.Optimizer"
+        if self._gradient_averager is None or not self._gradient_averager.is_averaging:
+            require_torch_groups(what, "paceline averages the gradients in the step of such an optimizer")
+        if not self._has_warned_of_unknown_update:
+            self._prefer_torch_groups(what)
+            self._has_warned_of_unknown_update = True
+            self.runtime.show_notice(_UNKNOWN_UPDATE_WARNING, SHOW_ONCE)
+
     # --- forward and backward ---
 
     def before_training_forward(self, inputs: Any, *, syncs_gradients: bool) -> None:
+        if not self.log.num_steps:  # before another rank can get a result of the wrong samples
+            self.local_rank_change.check_given_ranks(self._loaders.list_shard_indices())
+        self._check_for_unknown_updates()
         self.wrap_new_optimizers()
         self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
@@ -285,6 +331,8 @@ class DdpWorker(Worker):
         small = [output for output in outputs if output.nbytes <= max_bytes]
         self.has_true_outputs &= len(small) == len(outputs)
         self.log.remember_tensors(small)
+        if not self.log.is_replaying:  # whose end gives all parameters their current values
+            self._unknown_updates.after_forward(outputs)
         if (averager := self._gradient_averager) is not None and self._syncs_gradients:
             averager.after_forward(outputs)
 
@@ -309,6 +357,9 @@ class DdpWorker(Worker):
         is_unsaved = self.job.workers == 1 and not (self.dist_optimizers or self._has_warned_of_unwrapped_step)
         if is_unsaved and self._num_backward_passes == _BACKWARD_PASSES_BEFORE_WARNING and not self.log.is_replaying:
             self.runtime.show_notice(_NO_OPTIMIZER_WARNING)
+        may_never_step = not self.dist_optimizers or (self._has_warned_of_unknown_update and not self.log.num_steps)
+        if may_never_step and self._lockstep.is_stop_requested:
+            raise KeyboardInterrupt
         self._has_replayed_gradients = self.log.is_replaying
         if loss.numel() == 1 and self.dist_optimizers:
             self.log.remember_tensors([loss])
@@ -326,7 +377,7 @@ class DdpWorker(Worker):
         return result
 
     def record_clip_coef(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
-        if not self.log.is_replaying:
+        if not (self.log.is_replaying or clip_coef.isnan()):  # the gradients are then NaN too, and are dropped
             super().record_clip_coef(dist_optimizer, clip_coef)
 
     def log_evaluation(self, values: dict[str, float]) -> None:
@@ -337,11 +388,11 @@ class DdpWorker(Worker):
 
     def step_optimizer(self, index: int, *, skip_gradient: bool = False) -> bool:
         if not self._syncs_gradients:
-            refuse(
-                "optimizer.step() after a backward pass within no_sync",
-                why="paceline averages the gradients in every step",
-                fix="paceline run --pace local:8 ..., without no_sync",
-            )
+            what = "optimizer.step() after a backward pass within no_sync"
+            require_torch_groups(what, "paceline averages the gradients in every step")
+        if self._is_empty_wrapped_step(index) and not skip_gradient:
+            return False
+        self._stop_watching_parameters(index)
         if self.runtime.finished and not self.runtime.may_finish_batch(index):
             self.runtime.stop_if_requested()
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
@@ -393,6 +444,25 @@ class DdpWorker(Worker):
             if averager is not None:
                 averager.after_step()
             self._last_step_s = time.monotonic()
+
+    def _is_empty_wrapped_step(self, index: int) -> bool:
+        """True for a step that follows no backward pass, and would change neither the weights nor the state."""
+        if self.log.began_before_0_8 or self._passes_at_step_by_index.get(index) != self._num_backward_passes:
+            return False
+        dist_optimizer = self.dist_optimizers[index]
+        has_gradients = any(parameter.grad is not None for parameter in dist_optimizer.parameters)
+        has_state = dist_optimizer.spec.state_items or dist_optimizer.optimizer.state
+        return not (has_gradients and has_state) and trains_nothing(dist_optimizer.optimizer)
+
+    def _stop_watching_parameters(self, index: int) -> None:
+        self._passes_at_step_by_index[index] = self._num_backward_passes
+        if (registration := self._registration_by_index[index]) not in self._stepped_registrations:
+            self._stepped_registrations.add(registration)
+            dist_optimizer = self.dist_optimizers[index]
+            parameters = dist_optimizer.parameters
+            if dist_optimizer.optimizer in live_optimizers.with_master_weights:
+                parameters = [each for model in self.models for each in model.parameters() if each.itemsize == 2]
+            self._unknown_updates.record_step(parameters)
 
     def _invalidate_snapshot_if_on_device(self, index: int, step_kind: tuple[int, ...]) -> None:
         """Marks the variable snapshot as stale. On a GPU, the script's own optimizer takes the step, and may
@@ -574,7 +644,7 @@ class DdpWorker(Worker):
         """Records the script's file lookups and string variables at the first step. In a replay, finds the strings that
         differ from the recorded ones."""
         self._file_hider.stop()
-        self._local_rank_change.check_shards(self._loaders.list_shard_indices())
+        self._seeds.stop()
         self.log.remember(_LOOKUPS_CALL, lambda: msgspec.msgpack.encode(self._file_hider.lookups))
         self._changed_texts = find_changed_texts(texts_with_digits(), self.log, "the first step")
 
@@ -631,6 +701,7 @@ class DdpWorker(Worker):
         """Called when the script has ended without an error. Raises ConfigError if it has skipped recorded steps."""
         if self.log.has_steps_to_replay:
             raise self.log.divergence_error("optimizer.step", "its end")
+        self._check_for_unknown_updates(has_script_ended=True)
         self._report_replayed(self._peer_copier.pop_inexact_names())
         self._clean_up_after_restart()
         self.log.flush()
@@ -652,15 +723,20 @@ _NO_OPTIMIZER_WARNING = format_warning(
     why="paceline saves and stops a script in optimizer.step(); without one, a restart repeats all training",
     fix="update the weights with one, such as torch.optim.SGD; in fastai, with OptimWrapper",
 )
+_UNKNOWN_UPDATE_WARNING = format_warning(
+    "the script updates weights without a torch.optim.Optimizer, so no checkpoint has these updates",
+    why="paceline saves a script in optimizer.step(); without one, a restart repeats all training",
+)
 _PARTLY_SHARED_WARNING = format_warning(
     "an optimizer also trains parameters outside DistributedDataParallel, whose gradients are averaged too",
     why="under torchrun, each rank would train its own copy of these",
+    fix="add --process-groups torch",
 )
 
 
 def _other_initial_weights_error(rank: int) -> ConfigError:
     return ConfigError(
         f"the restarted script of worker {rank} begins with other weights than the first time",
-        why="it has probably loaded a checkpoint that this run has written since",
+        why="it has probably loaded a checkpoint that this run has written since, or uses an unseeded generator",
         fix="start a new run; if the script loads a checkpoint, give it one whose name it does not write to",
     )

@@ -1,8 +1,8 @@
 """Averages gradients at the end of ``backward``, as torch does, for a script that reads or changes ``p.grad``.
 
 For other scripts, ``optimizer.step()`` averages the gradients, which is faster. A rank cannot wait with averaging until
-it reads a gradient, since the other ranks may never read one. So the ranks decide in advance, from the user's code
-that can still run, and from the reads in the first step. A read that both checks have missed gets a warning.
+it reads a gradient, since the other ranks may never read one. So the ranks decide in advance, from the user's
+source, and from the reads in the first step. A read that both checks have missed gets a warning.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import linecache
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
@@ -22,7 +23,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.core.interpreter.reachable_code import find_reachable_code
 from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_paceline_file, list_user_globals
 from paceline.errors import format_warning
@@ -45,15 +45,22 @@ _original_grad: Any = Tensor.grad
 
 class BackwardAverager:
     """Averages gradients at the end of ``backward`` if the script reads ``p.grad``. All ranks must make the same calls.
-    ``notify_user`` is called with a message's text and kind."""
+    ``notify_user`` is called with a message's text and kind. ``before_wrong_read`` is called with the place of the
+    first read of a gradient that is not averaged."""
 
     def __init__(
-        self, log: ReplayLog, num_ranks: int, averages: GradientAverages, notify_user: Callable[[str, str], None]
+        self,
+        log: ReplayLog,
+        num_ranks: int,
+        averages: GradientAverages,
+        notify_user: Callable[[str, str], None],
+        before_wrong_read: Callable[[str], None],
     ) -> None:
         self._log = log
         self._num_ranks = num_ranks
         self.averages = averages
         self._notify_user = notify_user
+        self._before_wrong_read = before_wrong_read
         self.is_averaging = False
         self.before_average: Callable[[], None] = lambda: None
         self._has_begun = False
@@ -75,7 +82,7 @@ class BackwardAverager:
             size_bytes = sum(parameter.nbytes for parameter in self._parameters)
             # Skip this when replaying a history of an earlier paceline version, which did not record these calls.
             if not self._log.has_steps_to_replay or self._log.find_remembered(_SOURCE_CALL) is not None:
-                self._begin_if_read(_SOURCE_CALL, min(find_reachable_reads(), default=""))
+                self._begin_if_read(_SOURCE_CALL, min(find_reads_in_source(), default=""))
                 self._is_trial = not self.is_averaging
                 self.is_averaging |= size_bytes * self._num_ranks**2 <= _MAX_TRIAL_BYTES
         for output in outputs if self.is_averaging else ():
@@ -120,18 +127,24 @@ class BackwardAverager:
         gradient: Tensor | None = _original_grad.__get__(parameter)
         frame = sys._getframe(1)
         is_read = gradient is not None and _is_read(frame.f_code, frame.f_lineno, frame.f_globals.get("__name__"))
-        if is_read and not self._first_read and any(parameter is shared for shared in self._parameters):
+        if (
+            is_read
+            and self._has_begun
+            and not self._first_read
+            and any(parameter is shared for shared in self._parameters)
+        ):
             self._first_read = f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
             if not self.is_averaging:
+                self._before_wrong_read(self._first_read)
                 self._notify_user(self._format_warning(), SHOW_ONCE)
         return gradient
 
     def _format_warning(self) -> str:
         return format_warning(
             f"{self._first_read} reads p.grad, which is each rank's own gradient there, and not the average",
-            why="backward averages only if the first step reads p.grad, or code that the script is seen to reach; "
+            why="backward averages only if the first step reads p.grad, or your own source does; "
             "in a large model that first step itself is not averaged",
-            fix="ignore this if the value is only logged or scaled by a constant; else start the script with torchrun",
+            fix="ignore this if the value is only logged or scaled by a constant; else add --process-groups torch",
         )
 
 
@@ -146,17 +159,24 @@ def _line_reads_gradient(file: str, line: int) -> bool:
     return "grad" in _HARMLESS_PATTERN.sub("", linecache.getline(file, line) or "grad")
 
 
-def find_reachable_reads() -> Iterator[str]:
-    """Yields the file and line of each read of ``.grad`` in the user's code that can still run. Skips an optimizer's
-    ``step``, which gets averaged gradients anyway, and an autograd function's ``backward``, which never does."""
-    sources = ("".join(linecache.getlines(each["__file__"])) for each in list_user_globals())
-    if not any(map(_MENTION_PATTERN.search, sources)):
-        return
-    skipped = {*_find_overrides(torch.optim.Optimizer, "step"), *_find_overrides(torch.autograd.Function, "backward")}
-    for code, offsets in find_reachable_code(skipped).items():
+def find_reads_in_source() -> Iterator[str]:
+    """Yields the file and line of each read of ``.grad`` in the user's modules. Skips an optimizer's ``step``, which
+    gets averaged gradients anyway, and an autograd function's ``backward``, which never does."""
+    overrides = (*_find_overrides(torch.optim.Optimizer, "step"), *_find_overrides(torch.autograd.Function, "backward"))
+    skipped = {(code.co_filename, code.co_firstlineno, code.co_name) for code in overrides}
+    pending = list[CodeType]()
+    for file in {each["__file__"] for each in list_user_globals()}:
+        if _MENTION_PATTERN.search(source := "".join(linecache.getlines(file))):
+            with suppress(SyntaxError, ValueError):
+                pending.append(compile(source, file, "exec", dont_inherit=True))
+    while pending:
+        code = pending.pop()
+        if (code.co_filename, code.co_firstlineno, code.co_name) in skipped:
+            continue
+        pending += [each for each in code.co_consts if isinstance(each, CodeType)]
         instructions = (each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG")
         for previous, instruction in pairwise(instructions):
-            name = instruction.argval if instruction.opcode in dis.hasname and instruction.offset in offsets else ""
+            name = instruction.argval if instruction.opcode in dis.hasname else ""
             is_gradient = name == "grad" and instruction.opname == "LOAD_ATTR"
             if name == "clip_grad_value_" or (is_gradient and previous.argval not in ("autograd", "func")):
                 line = (instruction.positions or dis.Positions()).lineno or 0

@@ -14,7 +14,7 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import msgspec
@@ -45,6 +45,7 @@ class LoaderPosition(msgspec.Struct, array_like=True):
     num_batches: int = 0
     is_exhausted: bool = False
     batch_checksum: int = 0  # checksum of the latest batch's values; set only if ``num_workers`` > 0
+    state: bytes = b""  # the encoded ``state_dict`` of a subclass's loader or iterator
 
 
 class TrackedIndices:
@@ -52,8 +53,7 @@ class TrackedIndices:
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._sampler = loader._index_sampler
-        self._owners = _sampler_chain(loader)
-        self._loader_generator = loader.generator
+        self._synchronize = partial(_synchronize, _sampler_chain(loader), loader.generator)
         self.position = LoaderPosition()
         self.target: LoaderPosition | None = None
         self.num_skipped = 0
@@ -81,21 +81,26 @@ class TrackedIndices:
             self.recent_indices.append((number, batch_indices))
             yield batch_indices
 
-    def _synchronize(self, state: SamplerState | None) -> SamplerState:
-        """Restores the samplers and RNGs to ``state``. If ``state`` is None, returns their current state."""
-        values = (self._loader_generator, *(value for owner in self._owners for value in vars(owner).values()))
-        own = [value for value in values if isinstance(value, RNG_TYPES)]
-        if state is None:
-            numbers = [_integer_attributes(owner) for owner in self._owners]
-            return SamplerState(numbers, [get_rng_state(generator) for generator in (*global_rngs()[:3], *own)])
-        for owner, saved in zip(self._owners, state.numbers, strict=False):
-            vars(owner).update({name: saved[name] for name in saved if name in vars(owner)})
-            # ``set_epoch`` may forward the epoch to another object, or store it in a tensor.
-            if "epoch" in saved and hasattr(owner, "set_epoch"):
-                owner.set_epoch(saved["epoch"])
-        for generator, rng_state in zip((*global_rngs()[:3], *own), state.rng_states, strict=False):
-            set_rng_state(generator, rng_state)
-        return state
+
+def synchronize_samplers(loader: DataLoader[Any], state: SamplerState | None) -> SamplerState:
+    """Restores the samplers and RNGs to ``state``. If ``state`` is None, returns their current state."""
+    return _synchronize(_sampler_chain(loader), getattr(loader, "generator", None), state)
+
+
+def _synchronize(owners: list[Any], loader_generator: object, state: SamplerState | None) -> SamplerState:
+    values = (loader_generator, *(value for owner in owners for value in vars(owner).values()))
+    own = [value for value in values if isinstance(value, RNG_TYPES)]
+    if state is None:
+        numbers = [_integer_attributes(owner) for owner in owners]
+        return SamplerState(numbers, [get_rng_state(generator) for generator in (*global_rngs()[:3], *own)])
+    for owner, saved in zip(owners, state.numbers, strict=False):
+        vars(owner).update({name: saved[name] for name in saved if name in vars(owner)})
+        # ``set_epoch`` may forward the epoch to another object, or store it in a tensor.
+        if "epoch" in saved and hasattr(owner, "set_epoch"):
+            owner.set_epoch(saved["epoch"])
+    for generator, rng_state in zip((*global_rngs()[:3], *own), state.rng_states, strict=False):
+        set_rng_state(generator, rng_state)
+    return state
 
 
 def _integer_attributes(owner: Any) -> dict[str, int]:
@@ -119,6 +124,8 @@ class TrackedBatches:
     """The object that ``iter(loader)`` returns: wraps torch's iterator and tracks its position."""
 
     is_moved_by_restart = True
+    latest_batch: Any = None
+    _batches: Any
 
     def __init__(self, loader: DataLoader[Any], tracker: LoaderTracker) -> None:
         self.loader = loader
@@ -166,6 +173,11 @@ class TrackedBatches:
                 self._read_up_to(target, num_skipped)
         return "" if self._has_batch_of(target) else _OTHER_AUGMENTATIONS_REASON
 
+    @property
+    def reloads_latest_batch(self) -> bool:
+        """True if ``move_to`` this position sets ``latest_batch``."""
+        return True
+
     def _read_up_to(self, target: LoaderPosition, num_skipped: int, deadline_s: float = math.inf) -> bool:
         """Restarts the iterator, and reads batches up to ``target``. Returns False if there was nothing to read."""
         self._open(target, num_skipped)
@@ -182,6 +194,7 @@ class TrackedBatches:
         position = self.position
         position.is_exhausted = batch is _END
         position.num_batches += batch is not _END
+        self.latest_batch = None if batch is _END else batch
         if self.loader.num_workers and batch is not _END:
             position.batch_checksum = sampled_checksum(batch)
         if position.num_batches == 1 and batch is not _END and isinstance(self.loader.dataset, IterableDataset):
@@ -226,10 +239,7 @@ class LoaderTracker:
 
         @wraps(DataLoader.__iter__)
         def iterate(loader: DataLoader[Any]) -> TrackedBatches:
-            batches = TrackedBatches(loader, self)
-            if loader in self._id_by_loader:
-                self._batches_by_id[self._id_by_loader[loader]] = batches
-            return batches
+            return self.add_iteration(TrackedBatches(loader, self))
 
         @wraps(original_init := DataLoader.__init__)
         def init(loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
@@ -238,6 +248,12 @@ class LoaderTracker:
 
         patch_list.LOADER_POSITIONS.replace("__iter__", iterate)
         patch_list.LOADER_POSITIONS.replace("__init__", init)
+
+    def add_iteration(self, batches: TrackedBatches) -> TrackedBatches:
+        self._all_loaders.add(batches.loader)
+        if batches.loader in self._id_by_loader:
+            self._batches_by_id[self._id_by_loader[batches.loader]] = batches
+        return batches
 
     def evaluation_loaders(self) -> list[DataLoader[Any]]:
         """Returns the loaders that have never yielded a batch while autograd was enabled."""

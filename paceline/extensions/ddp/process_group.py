@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial, reduce, wraps
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 import torch
@@ -17,7 +17,7 @@ from torch._C._distributed_c10d import HashStore, Store
 
 from paceline.core.patches import patch_list
 from paceline.extensions.ddp.refusals import refuse, refusing_function, require_torch_groups, requiring_torch_groups
-from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
+from paceline.extensions.ddp.replay_log import tensor_from_bytes, tensor_to_bytes
 
 BACKEND = "paceline"
 _MAX_METRIC_BYTES = 1024
@@ -35,6 +35,17 @@ _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 _parts_decoder = msgspec.msgpack.Decoder(list[bytes])
 
 
+class CollectiveLog(Protocol):
+    """The part of ``ReplayLog`` that a process group uses."""
+
+    @property
+    def next_collective_name(self) -> str: ...
+
+    def collective(
+        self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes], *, is_optional: bool = False
+    ) -> bytes: ...
+
+
 class RecordedProcessGroup(dist.ProcessGroup):
     """A group of all ranks. All calls block, also with ``async_op=True``, and all groups share one order of calls.
 
@@ -42,7 +53,7 @@ class RecordedProcessGroup(dist.ProcessGroup):
     replaced.
     """
 
-    def __init__(self, rank: int, size: int, log: ReplayLog, before_barrier: Callable[[], None]) -> None:
+    def __init__(self, rank: int, size: int, log: CollectiveLog, before_barrier: Callable[[], None]) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg]
         self._rank = rank
         self._size = size
@@ -228,7 +239,7 @@ class RefusingStore(Store):
     """Replaces the store that torchrun shares between ranks. Using it raises an error, since it cannot be replayed."""
 
     def _refuse(self, *_: Any) -> NoReturn:
-        refuse("the key-value store of a process group", why="the ranks share no store; broadcast the values instead")
+        require_torch_groups("the key-value store of a process group", "with paceline's, the ranks share no store")
 
     set = _refuse
     get = _refuse
@@ -271,7 +282,13 @@ def _overwrite(tensor: Tensor, values: Tensor) -> None:
         tensor.data.copy_(values)
 
 
-def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: ReplayLog, *, insecure: bool) -> None:
+def install_process_group(
+    make_group: Callable[[], RecordedProcessGroup],
+    log: CollectiveLog,
+    check_ranks: Callable[[Sequence[int]], None],
+    *,
+    insecure: bool,
+) -> None:
     """Makes all process groups use this backend. ``get_backend`` still returns the backend that the script chose."""
     c10d: Any = dist.distributed_c10d
     group = make_group()
@@ -292,6 +309,7 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
         *_: Any,
         **__: Any,
     ) -> None:
+        check_ranks([rank])
         if world_size not in (-1, group.size()):
             why = f"this run has {group.size()} workers"
             refuse(f"world_size={world_size}", why=why, fix=f"paceline run --workers {world_size} ...")

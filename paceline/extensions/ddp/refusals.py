@@ -6,18 +6,34 @@ import os
 import shlex
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, NoReturn
 
-from paceline.errors import ConfigError
+from paceline.config import Job
+from paceline.errors import ConfigError, UsageError
+
+_WHOLE_MODEL_REASON = "with paceline's, every worker has the whole model, and all ranks take part in every collective"
 
 
-def require_torch_groups(what: str) -> NoReturn:
+def require_torch_groups(what: str, why: str = _WHOLE_MODEL_REASON) -> NoReturn:
     """Ends the run. ``paceline run`` then starts it again, unless the user has chosen the process groups."""
     raise ConfigError(
         f"the script uses {what}, which needs torch's own process groups",
-        why="with paceline's, every worker has the whole model, and all ranks take part in every collective",
+        why=why,
         required_options={"process_groups": "torch"},
     )
+
+
+def can_use_torch_groups(job: Job) -> bool:
+    """True if a new run would start again on them, and none of its options rules them out."""
+    has_trusted_network = job.trust_network or os.environ["GROUP_WORLD_SIZE"] == "1"
+    if job.process_groups is not None or job.is_trial or job.auto_options or not has_trusted_network:
+        return False
+    try:
+        replace(job, process_groups="torch")
+    except UsageError:
+        return False
+    return True
 
 
 def requiring_torch_groups(what: str) -> Callable[..., NoReturn]:

@@ -34,6 +34,7 @@ _ARCHIVE_VALUE = "the archive of steps"
 _NO_SKIPS_VALUE = "a skip has failed"
 _OLD_HISTORY_VALUE = "a run of version 0.5 or earlier"
 _NEW_HISTORY_VALUE = "a run of version 0.7 or later"
+_NEWEST_HISTORY_VALUE = "a run of version 0.8 or later"
 
 
 class ReplayLog:
@@ -56,8 +57,9 @@ class ReplayLog:
         self._num_calls = [0, 0]  # see ``ScriptSnapshot.num_calls``
         self._records, self._archive = _load_history(runtime) if self.is_replaying else ([], StepArchive())
         self.began_before_0_6 = _has_record_named(self._records, _OLD_HISTORY_VALUE)
-        self._records = self._records or [_value_record(_NEW_HISTORY_VALUE)]
+        self._records = self._records or [_value_record(_NEW_HISTORY_VALUE), _value_record(_NEWEST_HISTORY_VALUE)]
         self.began_before_0_7 = not _has_record_named(self._records, _NEW_HISTORY_VALUE)
+        self.began_before_0_8 = not _has_record_named(self._records, _NEWEST_HISTORY_VALUE)
         self.replays_all_steps = _has_record_named(self._records, _NO_SKIPS_VALUE)
         self._has_skipped = False
         self._checkpoint_steps = self._calls.count_checkpoint_steps() if self.is_replaying else None

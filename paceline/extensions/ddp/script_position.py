@@ -30,9 +30,10 @@ from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.object_attributes import can_capture_attributes, state_attributes
 from paceline.extensions.ddp.followed_packages import follow_generator, follow_running_packages, is_followed
 from paceline.extensions.ddp.loader_positions import TrackedBatches
+from paceline.extensions.ddp.subclass_batches import SubclassBatches
 
 # Iterators that have no position of their own, or whose position can be set to any number.
-_FREE_ITERATOR_TYPES = (TrackedBatches, enumerate, itertools.islice, zip, map, filter)
+_FREE_ITERATOR_TYPES = (TrackedBatches, SubclassBatches, enumerate, itertools.islice, zip, map, filter)
 # The generators of these progress bars only pass items on, so a snapshot needs only the iterators within them.
 _PROGRESS_BAR_PACKAGES = ("tqdm", "rich")
 

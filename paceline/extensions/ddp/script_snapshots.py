@@ -33,7 +33,7 @@ from paceline.core.variables.moved_devices import (
 from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rng_states, global_rngs, set_rng_state
 from paceline.core.variables.setup_texts import MISSING_TEXT_REASON
 from paceline.core.variables.value_capture import ValueCapture
-from paceline.core.variables.value_nodes import ValueNode, VariablePath
+from paceline.core.variables.value_nodes import Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import MISMATCH_REASON, NOT_SAVED_REASON
 from paceline.core.variables.variable_changes import (
     VariableChange,
@@ -68,6 +68,8 @@ class _SavedScript(msgspec.Struct, frozen=True):
     model_devices: tuple[str, ...] = ()  # the model's accelerators
     copy_id_by_key: dict[int, int] = {}  # the ``object_id`` of each watched copy that another rank may take
     inexact_names: list[str] = []  # the variables that were still waiting for another rank's values
+    # The variables with a library's object from a loader's latest batch: (path, index of the loader, of the object).
+    batch_parts: list[tuple[tuple[Scalar, ...], int, int]] = []
 
 
 class SavedOptimizer(HasOptimizer, Protocol):
@@ -168,9 +170,13 @@ class ScriptSnapshotter:
         changes = [each for each in self._variables.collect_changes(view, limit_bytes) if not _is_machinery(each)]
         self._unsaved_notices.name_too_large(changes)
         self._model_copies.record_snapshot(view)
+        positions = [batches.checked_position() for batches in iterations.values()]
+        unsaved = [change for change in changes if not _is_saved(change)]
+        batch_parts = _find_batch_parts(unsaved, [*iterations.values()])
+        reloaded_paths = {path for path, _, _ in batch_parts}
         self.unsaved_names = [
             *position.immovable_iterators,
-            *(format_variable_path(change.path) for change in changes if not _is_saved(change)),
+            *(format_variable_path(change.path) for change in unsaved if change.path not in reloaded_paths),
             *self._find_hidden_state(view),
             *["what made an earlier replay fail"] * (not self.is_trusted),
         ]
@@ -179,12 +185,13 @@ class ScriptSnapshotter:
         saved = _SavedScript(
             changes,
             loop_positions(position.scopes),
-            [batches.checked_position() for batches in iterations.values()],
+            positions,
             self._loaders.epoch,
             global_rng_states(),
             accelerator_names(view.value_capture.model_tensors),
             {key: id(tensor) for key, tensor in copies.items() if key not in self.inexact_copies},
             sorted({str(format_variable_path(path)) for path in self.inexact_copies.values()}),
+            batch_parts,
         )
         return ScriptSnapshot(
             self._site(step_kind),
@@ -281,8 +288,12 @@ class ScriptSnapshotter:
         frames = {name: scope.frame for name, scope in self._position.scopes.items() if name not in saved.loops}
         unsaved = [f"the counters of {name}" for name, frame in frames.items() if frame and is_user_code(frame.f_code)]
         report.add_unrestored(unsaved[-1:], "an earlier version of paceline has not saved them", suggests_keep=False)
-        for reason in filter(None, map(TrackedBatches.move_to, iterations, saved.loaders)):
-            report.add_unrestored(["the rest of the epoch"], reason, suggests_keep=False)
+        for batches, target in zip(iterations, saved.loaders, strict=True):
+            if reason := batches.move_to(target):
+                report.add_unrestored(["the rest of the epoch"], reason, suggests_keep=False)
+        for path, loader_index, index in saved.batch_parts:
+            for part in _list_parts(iterations[loader_index].latest_batch)[index : index + 1]:
+                self._variables.set_value(path, part)
 
     def _restore_variables(self, saved: _SavedScript, report: RestoreReport) -> None:
         failures = self._variables.apply_changes(saved.changes, reset_other_changes=True)
@@ -349,6 +360,29 @@ def as_object(attributes: dict[str, Any]) -> argparse.Namespace:
 
 def _is_saved(change: VariableChange) -> bool:
     return change.is_saved and not (isinstance(change.value, ValueNode) and change.value.kind == value_nodes.OPAQUE)
+
+
+def _find_batch_parts(
+    changes: Sequence[VariableChange], iterations: Sequence[TrackedBatches]
+) -> list[tuple[VariablePath, int, int]]:
+    """Finds the variables that refer to a loader's latest batch. A restart reloads it, so they need not be saved."""
+    place_by_id = {
+        id(part): (loader_index, index)
+        for loader_index, batches in enumerate(iterations)
+        if changes and batches.reloads_latest_batch
+        for index, part in enumerate(_list_parts(batches.latest_batch))
+    }
+    nodes = ((change.path, change.value) for change in changes if isinstance(change.value, ValueNode))
+    return [
+        (path, *place_by_id[node.object_id])
+        for path, node in nodes
+        if node.kind == value_nodes.OPAQUE and node.object_id in place_by_id
+    ]
+
+
+def _list_parts(batch: Any) -> list[Any]:
+    children = batch.values() if type(batch) is dict else batch if isinstance(batch, list | tuple) else ()
+    return [batch, *(part for child in children for part in _list_parts(child))]
 
 
 def _is_machinery(change: VariableChange) -> bool:

@@ -34,10 +34,10 @@ from paceline.errors import ConfigError, UsageError, format_names, format_warnin
 from paceline.extensions.ddp.changed_texts import find_changed_texts, texts_with_digits
 from paceline.extensions.ddp.ddp_worker import DdpWorker
 from paceline.extensions.ddp.inherited_state import InheritedState
+from paceline.extensions.ddp.plain_values import UnsupportedValueError, decode_value, encode_value
 from paceline.extensions.ddp.process_settings import ProcessSettings
 from paceline.extensions.ddp.refusals import refuse, torchrun_command
 from paceline.extensions.ddp.script_imports import ScriptImporter
-from paceline.extensions.ddp.spawn_arguments import UnsupportedValueError, decode_value, encode_value
 
 _PORT_PATTERN = re.compile(r"[':]\d{4,5}'$")
 

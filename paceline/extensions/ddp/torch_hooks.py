@@ -32,7 +32,9 @@ class OptimizerRegistry:
         self._unexamined = weakref.WeakValueDictionary[int, optim.Optimizer]()
         self.with_master_weights = weakref.WeakSet[optim.Optimizer]()
 
-    def install(self, wrap_new: Callable[[], None], on_unwrapped_step: Callable[[optim.Optimizer], None]) -> None:
+    def install(self, wrap_new: Callable[[], None], on_unwrapped_step: Callable[[optim.Optimizer, bool], None]) -> None:
+        """``on_unwrapped_step`` is called with the optimizer, and with True if the step has a closure."""
+
         def create(optimizer_class: type[optim.Optimizer], *_: Any, **__: Any) -> optim.Optimizer:
             optimizer = object.__new__(optimizer_class)
             number = next(self._counter)
@@ -47,7 +49,7 @@ class OptimizerRegistry:
                     wrap_new()
                     if optimizer not in self.unwrapped():
                         return redirect_to_wrapped_step(optimizer, closure)
-                on_unwrapped_step(optimizer)
+                on_unwrapped_step(optimizer, any(map(callable, (*args[1:], *kwargs.values()))))
             return None
 
         patch_list.LISTED_OPTIMIZERS.replace("__new__", create)
@@ -104,22 +106,29 @@ def _are_master_weights(tensors: Sequence[Tensor], models: Sequence[nn.Module]) 
 def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
     """Patches backward to call ``before_backward`` with the loss and a GradScaler's factor."""
     original_backward = Tensor.backward
-    original_scale = GradScaler.scale
-    scales: list[float] = []
+    pop_scale = observe_loss_scale()
 
     @wraps(original_backward)
     @_disable_dynamo
     def backward(loss: Tensor, *args: Any, **kwargs: Any) -> None:
-        before_backward(loss, scales.pop() if scales else 1.0)
+        before_backward(loss, pop_scale())
         original_backward(loss, *args, **kwargs)  # type: ignore[no-untyped-call]
+
+    patch_list.OBSERVED_BACKWARD.replace("backward", backward)
+
+
+def observe_loss_scale() -> Callable[[], float]:
+    """Returns a function that gives the factor which a GradScaler has applied since the function's last call, or 1."""
+    original_scale = GradScaler.scale
+    scales: list[float] = []
 
     @wraps(original_scale)
     def scale(scaler: GradScaler, outputs: Any) -> Any:
         scales[:] = [scaler.get_scale()]
         return original_scale(scaler, outputs)
 
-    patch_list.OBSERVED_BACKWARD.replace("backward", backward)
     patch_list.OBSERVED_BACKWARD.replace("scale", scale)
+    return lambda: scales.pop() if scales else 1.0
 
 
 def share_overflows() -> None:

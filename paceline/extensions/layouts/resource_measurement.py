@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-import psutil
 import torch
 from torch import Tensor, nn, optim
 from torch.autograd.graph import saved_tensors_hooks
@@ -43,7 +42,7 @@ def measure_host(model: nn.Module, optimizers: Sequence[optim.Optimizer], exchan
         free_bytes=host_limits.page_cache_capacity_bytes() + heap_bytes,
         trained_copies=2 + state_copies + exchange_copies,
         flops_per_s=_time_matrix_products(max(floats, key=Tensor.numel).dtype) if is_large else 1.0,
-        swap_bytes=psutil.swap_memory().free,
+        swap_bytes=host_limits.free_swap_bytes(),
     )
 
 

@@ -11,7 +11,7 @@ from paceline.hosts.files.file_listing import walk_files
 from paceline.hosts.files.file_requests import FileFrame, ListPaths, OfferPaths, decode_json, encode_json
 from paceline.network.files.file_protocol import FileEntry
 from paceline.network.files.file_server import FileServer
-from paceline.protocol.hosts.file_plan import is_normalized
+from paceline.protocol.hosts.file_plan import FileStatus, is_normalized
 
 
 class DiskSource:
@@ -33,6 +33,9 @@ class DiskSource:
         request = decode_json(frame.data, ListPaths | OfferPaths)
         if isinstance(request, OfferPaths):
             return FileFrame(encode_json([*map(self._offer, request.paths)]))
+        return FileFrame(encode_json(self.list_paths(request)))
+
+    def list_paths(self, request: ListPaths) -> list[FileStatus]:
         top = self._locate(request.path)
 
         def rename(path: str) -> str:
@@ -40,7 +43,7 @@ class DiskSource:
 
         start_ns = max(self._start_ns, request.settled_ns)
         files = walk_files(top, request.depth, lambda path: self._is_served(rename(path)), start_ns)
-        return FileFrame(encode_json([replace(file, path=rename(file.path)) for file in files]))
+        return [replace(file, path=rename(file.path)) for file in files]
 
     def _offer(self, path: str) -> FileEntry | None:
         try:

@@ -9,25 +9,30 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from paceline.errors import HostError, format_names
+from paceline.hosts.files.file_requester import FileRequester
 from paceline.hosts.files.file_requests import Source
 from paceline.hosts.files.local_copies import LocalCopies
-from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.network.files.file_protocol import FileEntry, FileTransferError
 from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol.hosts.file_plan import FileStatus
 
 _PROGRESS_INTERVAL_S = 5.0
-_MAX_ATTEMPTS = 3  # worker 0 may save a file again while it travels
+_MAX_ATTEMPTS = 3  # a worker may save a file again while it travels
 
 
 class FileCopier:
-    """``host_name``: this machine's name for the user. Methods raise HostError."""
+    """``host_name``: this machine's name for the user. ``place(path, status)`` puts a fetched file where it belongs,
+    and returns its location. Methods raise HostError."""
 
-    def __init__(self, client: ScriptFileClient, copies: LocalCopies, host_name: str) -> None:
+    def __init__(
+        self, client: FileRequester, copies: LocalCopies, host_name: str, place: Callable[[str, FileStatus], str]
+    ) -> None:
         self._client = client
         self._copies = copies
         self._host_name = host_name
+        self._place = place
         self._location_by_version = dict[tuple[str, FileStatus], str]()  # where size and time do not show it
+        self._compared_versions = set[tuple[str, FileStatus]]()
 
     def copy(self, source: Source, status_by_path: Mapping[str, FileStatus]) -> None:
         """Brings the files at these local paths up to date. Skips those that the source no longer has."""
@@ -52,33 +57,40 @@ class FileCopier:
 
     def differs_from_source(self, source: Source, path: str, status: FileStatus) -> bool:
         """Compares contents, once for each version of the source's file."""
-        if self.locate(path, status):
+        if self._copies.find_current_copy(path, status) == path or (path, status) in self._compared_versions:
             return False
-        self._location_by_version[path, status] = path
-        return any(entry and not _has_content(path, entry) for entry in self._client.offer_paths(source, [status.path]))
+        self._compared_versions.add((path, status))
+        return any(entry and not has_content(path, entry) for entry in self._client.offer_paths(source, [status.path]))
 
     def _select_outdated(self, status_by_path: Mapping[str, FileStatus]) -> dict[str, FileStatus]:
-        return {path: status for path, status in status_by_path.items() if not self.locate(path, status)}
+        return {path: status for path, status in status_by_path.items() if not self._is_in_place(path, status)}
+
+    def _is_in_place(self, path: str, status: FileStatus) -> bool:
+        """False also for a fetched file that another process is about to move, or that has lost its link."""
+        location = self.locate(path, status)
+        return location is not None and location in (path, self._location_by_version.get((path, status)))
 
     def _fetch_and_place(self, source: Source, status_by_path: Mapping[str, FileStatus]) -> None:
-        entries = self._client.offer_paths(source, [status.path for status in status_by_path.values()])
+        missing = {}
+        for path, status in status_by_path.items():
+            if self.locate(path, status):
+                self._location_by_version[path, status] = self._place(path, status)
+            else:
+                missing[path] = status
+        entries = self._client.offer_paths(source, [status.path for status in missing.values()]) if missing else []
         entry_by_path = {}
-        for (path, status), entry in zip(status_by_path.items(), entries, strict=False):
-            if entry and _has_content(path, entry):
+        for (path, status), entry in zip(missing.items(), entries, strict=False):
+            if entry and has_content(path, entry):
                 self._location_by_version[path, status] = path
             elif entry:
                 entry_by_path[path] = entry._replace(name=path[1:])  # the source does not choose where a file goes
         if not entry_by_path:
             return
-        names = {self._client.source.plan.summarize_path(status_by_path[path].path) for path in entry_by_path}
-        flagged = sorted(name for name in names if name.endswith(")"))
-        listed = format_names([*flagged, *sorted(names)], max_names=len(flagged) + 8)
-        origin = "from worker 0 " * (source == "saved")
-        self._client.notify_user(f"copying {origin}to other machines: {listed}", *(origin + name for name in names))
+        self._client.announce_copy(source, [missing[path].path for path in entry_by_path])
         TransferDetector.announce(sum(entry.size_bytes for entry in entry_by_path.values()))
         self._client.fetch(source, [*entry_by_path.values()], self._copies.fetched_directory, self._report_progress())
         for path in entry_by_path:
-            self._location_by_version[path, status_by_path[path]] = self._copies.place(path)
+            self._location_by_version[path, status_by_path[path]] = self._place(path, status_by_path[path])
 
     def _report_progress(self) -> Callable[[int, int], None]:
         last_line_s = time.monotonic()
@@ -93,7 +105,7 @@ class FileCopier:
         return on_progress
 
 
-def _has_content(path: str, entry: FileEntry) -> bool:
+def has_content(path: str, entry: FileEntry) -> bool:
     with suppress(OSError):
         if os.path.isfile(path) and os.path.getsize(path) == entry.size_bytes:
             with open(path, "rb") as file:

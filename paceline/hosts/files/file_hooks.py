@@ -7,10 +7,12 @@ import stat
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
+from weakref import WeakSet
 
 from paceline.core.patches import patch_list
 from paceline.core.process.directory_entries import DirectoryEntries
@@ -34,6 +36,7 @@ class FileHooks:
         self._files = files
         self._audited_events = _AUDITED_EVENTS  # the audit hook outlives this module's variables at exit
         self._thread_state = threading.local()
+        self._written_files = WeakSet[IO[Any]]()
 
     def install(self) -> None:
         patch_list.REMOTE_LOOKUPS.wrap("stat", self._stat)
@@ -46,6 +49,12 @@ class FileHooks:
         for name, keyword in (("torch.save", "f"), ("jit.save", "f"), ("serialize_file", "filename")):
             patch_list.REMOTE_FILES.wrap_with_imports(name, partial(self._save, keyword))
         patch_list.REMOTE_FILES.register("addaudithook", self._on_audit_event)
+
+    def flush_written_files(self) -> None:
+        """Python flushes a file that the script has left open only after the exit handlers."""
+        for file in [*self._written_files]:
+            with suppress(OSError, ValueError):
+                file.flush()
 
     def _find_script_path(self, file: object, dir_fd: int | None = None) -> str | None:
         """Returns the absolute path, if the script and not paceline has called the hook that calls this."""
@@ -65,7 +74,11 @@ class FileHooks:
 
     def _open(self, original: Callable[..., Any], file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
         if not (isinstance(mode, str) and "r" in mode):
-            return original(file, mode, *args, **kwargs)
+            opened = original(file, mode, *args, **kwargs)
+            if self._find_script_path(file):
+                with suppress(TypeError):  # another patch may return any object
+                    self._written_files.add(opened)
+            return opened
         location = self._redirect(file, Access.READ)
         self._thread_state.has_resolved_read = "+" not in mode  # spares the audit hook the same work
         try:
@@ -138,7 +151,9 @@ class FileHooks:
             case "os.mkdir" if path := self._find_script_path(args[0], args[2]):
                 self._files.record_new_directory(path)
             case "os.remove" | "shutil.rmtree" | "os.rename" if path := self._find_script_path(args[0], args[-1]):
-                if not os.access(path, os.F_OK):
+                if event == "os.rename" and os.access(f"{path}/", os.F_OK):
+                    self._files.fetch(Path(path))
+                elif not os.access(path, os.F_OK):
                     self._files.resolve(path, Access.REMOVE if event == "os.remove" else Access.READ)
                 self._files.record_removal(path)
             case "os.chdir" if path := self._find_script_path(args[0]):
@@ -150,7 +165,7 @@ class FileHooks:
 
     def _fetch_in_place(self, path: str) -> None:
         location = self._files.resolve(path, Access.READ).location
-        if location != path and not os.path.isdir(location):
+        if location != path and not os.path.isdir(location) and self._files.link(path) != path:
             raise HostError(
                 f"the script cannot read the current {path} on {self._files.host_name}",
                 why="that machine has a file of its own there, or no right to write one, and this reader cannot be "

@@ -1,4 +1,4 @@
-"""Lists this machine's files."""
+"""Lists this machine's files, and looks up what a ``FilePlan`` needs to know about them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from paceline.protocol.hosts.file_plan import FileStatus, is_within
+from paceline.protocol.hosts.file_plan import CopyTime, FilePlan, FileStatus, is_within
 
 UNLIMITED_DEPTH = 100
 
@@ -32,6 +32,18 @@ def walk_files(
             yield FileStatus(path, True, 0, status.st_mtime_ns, is_new)
             for child in children if depth else ():
                 yield from walk_files(child, depth - 1, is_listed, start_ns)
+
+
+def decide_copy_time(plan: FilePlan, path: str) -> CopyTime:
+    return plan.decide_copy_time(path, os.path.realpath(path), is_directory=os.path.isdir(path))
+
+
+def is_withheld(plan: FilePlan, path: str) -> bool:
+    return plan.is_withheld(path, os.path.realpath(path), is_directory=os.path.isdir(path))
+
+
+def is_python_environment(directory: str) -> bool:
+    return any(os.path.exists(f"{directory}/{name}") for name in ("pyvenv.cfg", "conda-meta"))
 
 
 def _is_link_to_parent(path: str) -> bool:

@@ -17,14 +17,18 @@ from paceline.config import Job
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.process.machine_directories import find_roots, find_token_files
 from paceline.core.process.referenced_files import is_user_path
-from paceline.errors import format_warning
+from paceline.core.process.script_source import MAX_FULLY_PARSED_BYTES
+from paceline.core.process.source_inputs import SourceInputs
+from paceline.core.process.user_traceback import is_user_file
+from paceline.errors import format_names, format_warning
 from paceline.events import RunInfo
-from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
-from paceline.hosts.files.path_literals import find_path_literals
+from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, decide_copy_time, is_withheld, walk_files
+from paceline.hosts.files.listed_paths import add_listed_paths
 from paceline.protocol.hosts.file_plan import (
     CACHE_ROOTS,
     NATIVE_SUFFIXES,
     WEIGHT_SUFFIXES,
+    CopyTime,
     FilePlan,
     FileStatus,
     PathRole,
@@ -38,11 +42,15 @@ _MAX_PREFETCH_FILES = 10_000
 _MAX_EARLIER_RUNS = 200
 
 
-def plan_files(job: Job, snapshot: FileSnapshot) -> FilePlan:
-    """Only ``--hosts`` prefetches the inputs that the script names: with Ray and torchrun, users bring the data."""
+def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) -> FilePlan:
+    """Returns the plan of a run. ``modules`` are further Python files to copy with the script. Only ``--hosts``
+    prefetches the inputs that the script names: with Ray and torchrun, users bring the data."""
     roots = find_roots()
+    source = _parse_source(snapshot)
     project = [roots["work"], _local_path(snapshot, os.path.dirname(snapshot.script) or ".")]
-    excluded = [*find_token_files(), *map(_absolute_pattern, job.exclude_files)]
+    excluded = [*_list_excluded_patterns(job)]
+    excluded += map(_absolute_pattern, source.find_assigned_strings("HF_TOKEN_PATH"))
+    excluded += [*filter(os.path.exists, map(os.path.realpath, excluded))]
     excluded.append(f"{glob.escape(os.path.abspath(job.run_dir))}/*/{AGENTS_DIRECTORY}")  # it has a job key
     excluded += [f"{glob.escape(roots['datasets'])}/*.{suffix}" for suffix in ("lock", "incomplete")]
     has_shared_data = not job.has_data_per_host
@@ -51,9 +59,9 @@ def plan_files(job: Job, snapshot: FileSnapshot) -> FilePlan:
     else:
         directories = [roots["hub"], roots["torch"]]
         excluded.append(f"{glob.escape(roots['hub'])}/datasets--*")
-    plan = FilePlan(roots, {}, tuple(directories), tuple(excluded), has_shared_data)
+    plan = FilePlan(roots, {}, tuple(directories), tuple(dict.fromkeys(excluded)), has_shared_data)
     if plan.has_shared_data or job.engine == "ssh":
-        _add_paths_from_script(plan, job, snapshot, project)
+        _add_paths_from_script(plan, job, snapshot, source, project)
     for path in snapshot.hashes | snapshot.data_hashes if plan.has_shared_data else ():
         if not plan.serves_input(local_path := _local_path(snapshot, path)):
             plan.role_by_path[local_path] = PathRole.INPUT
@@ -61,52 +69,80 @@ def plan_files(job: Job, snapshot: FileSnapshot) -> FilePlan:
         plan.role_by_path[os.path.abspath(job.begin_with)] = PathRole.INPUT
     for pattern in job.include_files:
         plan.role_by_path.update(dict.fromkeys(_expand_pattern(pattern), PathRole.INCLUDED))
+    contents = withhold_private_files(snapshot, plan).for_remote_hosts(job).contents
+    sources = {*map(os.path.abspath, modules), *(_local_path(snapshot, path) for path in contents)}
+    plan = replace(plan, source_paths=frozenset(sources))
+    add_listed_paths(plan)
     return plan
 
 
-def iter_prefetched_files(plan: FilePlan) -> Iterator[FileStatus]:
+def is_withheld_by_job(job: Job, path: str) -> bool:
+    """True for a file of the user's that ``--exclude-files`` names, or that holds a token. A pattern such as ``*.txt``
+    does not reach into a Python environment in the project."""
+    return is_user_file(path) and is_withheld(FilePlan({}, {}, (), _list_excluded_patterns(job)), path)
+
+
+def iter_first_copy(plan: FilePlan) -> Iterator[str]:
     """Yields the files that a machine without any gets before the script starts. May yield a file twice."""
-    for path in filter(plan.is_prefetched, plan.role_by_path):
-        yield from (each for each in walk_files(path, UNLIMITED_DEPTH, plan.is_prefetched) if not each.is_directory)
+
+    def is_copied(path: str) -> bool:
+        return decide_copy_time(plan, path) is CopyTime.BEFORE_START
+
+    for path in (*plan.source_paths, *plan.role_by_path):
+        yield from (each.path for each in walk_files(path, UNLIMITED_DEPTH, is_copied) if not each.is_directory)
 
 
-def missing_include_warnings(job: Job) -> list[str]:
-    """Only warns, since the script may be about to save the file."""
-    return [
+def file_option_warnings(job: Job, modules: Sequence[str]) -> list[str]:
+    """Returns warnings for an included file that is missing, and for a needed file that is excluded. Neither is an
+    error: the script may save the former later, and other machines may have the latter."""
+    warnings = [
         format_warning(f"--include-files names {pattern}, which this machine does not have")
         for pattern in job.include_files
         if not any(map(os.path.exists, _expand_pattern(pattern)))
     ]
+    needed = map(os.path.abspath, [*modules, *filter(None, [job.begin_with])])
+    if names := [os.path.relpath(path) for path in needed if is_withheld_by_job(job, path)]:
+        what = f"the script needs {format_names(names)}, which other machines do not get"
+        fix = "put it on each machine yourself, or remove it from --exclude-files"
+        warnings.append(format_warning(what, why="--exclude-files names it", fix=fix))
+    return warnings
 
 
 def withhold_private_files(snapshot: FileSnapshot, plan: FilePlan) -> FileSnapshot:
     """Returns the snapshot for other machines. Leaves out the files that travel only if a script reads them: outputs,
     hidden files, those outside the project, and those that a variable names."""
     variable_paths = {os.path.abspath(os.path.expanduser(value)) for value in os.environ.values()}
-
-    def may_travel(path: str) -> bool:
-        if path == snapshot.script or path.endswith(".py") or plan.is_prefetched(path):
-            return True
-        is_visible = any(is_within(path, each) and not is_hidden_below(path, each) for each in project)
-        is_private = path in variable_paths or plan.is_excluded(path) or plan.find_role(path) is PathRole.OUTPUT
-        return is_visible and not is_private
-
     project = (snapshot.directory, os.path.dirname(snapshot.script))
-    return replace(
-        snapshot,
-        hashes={path: digest for path, digest in snapshot.hashes.items() if may_travel(path)},
-        data_hashes={path: digest for path, digest in snapshot.data_hashes.items() if may_travel(path)},
-        contents={path: content for path, content in snapshot.contents.items() if may_travel(path)},
-    )
+
+    def is_private(path: str) -> bool:
+        if path == snapshot.script or path.endswith(".py") or plan.is_prefetched(path):
+            return False
+        is_visible = any(is_within(path, each) and not is_hidden_below(path, each) for each in project)
+        return not is_visible or path in variable_paths or plan.find_role(path) is PathRole.OUTPUT
+
+    paths = snapshot.hashes | snapshot.data_hashes
+    return snapshot.without({path for path in paths if is_private(path) or is_withheld(plan, path)})
 
 
-def _add_paths_from_script(plan: FilePlan, job: Job, snapshot: FileSnapshot, project: Sequence[str]) -> None:
-    sources = (text for path, text in snapshot.contents.items() if path.endswith(".py") or path == snapshot.script)
-    literals = find_path_literals(sources, snapshot.args)
+def _parse_source(snapshot: FileSnapshot) -> SourceInputs:
+    sources = dict[str, bytes]()
+    size_bytes = 0
+    for path, content in snapshot.contents.items():
+        if (path.endswith(".py") or path == snapshot.script) and size_bytes < MAX_FULLY_PARSED_BYTES:
+            sources[_local_path(snapshot, path)] = content
+            size_bytes += len(content)
+    return SourceInputs(sources, snapshot.args)
+
+
+def _add_paths_from_script(
+    plan: FilePlan, job: Job, snapshot: FileSnapshot, source: SourceInputs, project: Sequence[str]
+) -> None:
     arguments = {word.rpartition("=")[2] for word in snapshot.args}
-    outputs = {os.path.abspath(word) for word in literals.outputs}
+    accessed = source.find_accessed_paths()
+    read = {os.path.abspath(path) for path in accessed.read if not path.endswith(WEIGHT_SUFFIXES)}
+    outputs = (accessed.written - read) | {*map(os.path.abspath, source.find_output_options())}
     run_times_ns = _find_earlier_run_times(job, snapshot.script)
-    for word in sorted(word for word in literals.words if word.isprintable()):
+    for word in sorted(word for word in source.find_path_candidates() if word.isprintable()):
         path = os.path.abspath(os.path.expanduser(word))
         if word in arguments and os.path.isabs(word):  # after a failover, the file may be in a copy
             path = os.path.normpath(plan.roots["copy"].rstrip("/") + path)
@@ -115,13 +151,13 @@ def _add_paths_from_script(plan: FilePlan, job: Job, snapshot: FileSnapshot, pro
             continue
         # Hidden and absolute paths in the source are often credentials, or one machine's own files.
         is_portable = word in arguments or not word.startswith(("/", "~"))
-        is_hidden = is_hidden_below(path, os.path.commonpath([path, plan.roots["work"]]))
         if path in outputs:
             plan.role_by_path[path] = PathRole.OUTPUT
-        elif job.engine != "ssh" or is_hidden or not is_portable or plan.find_cache(path):
+        elif job.engine != "ssh" or plan.is_hidden(path) or not is_portable or plan.find_cache(path):
             plan.role_by_path.setdefault(path, PathRole.INPUT)
         else:
-            _add_by_files(plan, path, run_times_ns, is_saved_into=word in literals.output_directories)
+            is_saved_into = any(is_within(each, path) for each in accessed.written)
+            _add_by_files(plan, path, run_times_ns, is_saved_into=is_saved_into)
 
 
 def _add_by_files(plan: FilePlan, path: str, run_times_ns: Sequence[range], *, is_saved_into: bool) -> None:
@@ -165,6 +201,10 @@ def _expand_pattern(pattern: str) -> list[str]:
     path = os.path.abspath(os.path.expanduser(pattern))
     matches = [] if os.path.exists(path) else glob.glob(os.path.expanduser(pattern), recursive=True)
     return [*map(os.path.abspath, matches)] or [path]
+
+
+def _list_excluded_patterns(job: Job) -> tuple[str, ...]:
+    return *find_token_files(), *map(_absolute_pattern, job.exclude_files)
 
 
 def _absolute_pattern(pattern: str) -> str:

@@ -18,11 +18,12 @@ from paceline.network.link import Disconnected, Link, LinkClosed, LinkEndedError
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.file_plan import FilePlan
 from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
+from paceline.protocol.hosts.saved_files import SavedFile, Writer
 
 _FRAME_BYTES = 2 << 20
 _LINK_LIMITS = LinkLimits(heartbeat_interval_s=5.0, silence_timeout_s=30.0, reconnect_timeout_s=5.0)
 
-# "inputs": the coordinator's disk. "saved": the files that worker 0 has saved, on its own machine.
+# "inputs": the coordinator's disk. "saved": the files that the workers have saved, on any machine.
 Source = Literal["inputs", "saved"]
 
 
@@ -36,7 +37,7 @@ class FileSourceDescription(msgspec.Struct, frozen=True):
     copy_name: Annotated[str, msgspec.Meta(pattern=r"\A[\w.@-]*@[\w.@-]*\Z")]  # of the directory in a machine's cache
     is_after_failover: bool  # True if the coordinator's machine has only the inputs that it has fetched
     run_age_ns: int = 0
-    has_one_worker_host: bool = False
+    is_resumed: bool = False  # True if workers have saved files before this coordinator started
 
 
 class ListPaths(msgspec.Struct, frozen=True, tag=2):
@@ -55,10 +56,12 @@ class OfferPaths(msgspec.Struct, frozen=True, tag=3):
 
 
 class PublishSavedFiles(msgspec.Struct, frozen=True, tag=4):
-    """Worker 0 reports files that it has written. Directories have an mtime of 0. ``has_changed_inputs``: it has
-    deleted an input or run a subprocess, so the files on the coordinator's disk are listed again, as they are now."""
+    """A worker reports the paths that it has removed, and then the files that it has written. ``has_changed_inputs``:
+    it has deleted an input or run a subprocess, so the coordinator's disk is listed again, as it is now."""
 
-    mtime_ns_by_path: dict[str, int]
+    writer: Writer
+    files: dict[str, SavedFile] = {}
+    removed: list[str] = []
     has_changed_inputs: bool = False
 
 
@@ -70,7 +73,16 @@ class GetSavedFiles(msgspec.Struct, frozen=True, tag=5):
 
 
 class ServeSavedFiles(msgspec.Struct, frozen=True, tag=6):
-    """Worker 0 reverses this connection: after the answer, the coordinator relays the requests for "saved" to it."""
+    """A worker reverses this connection: after the answer, the coordinator asks it for the files that it has saved."""
+
+    writer: Writer
+
+
+class CollectSavedFiles(msgspec.Struct, frozen=True, tag=8):
+    """A worker's script has ended, so the coordinator fetches its files. Answer: for each file's location on the
+    worker's machine, True if the coordinator's machine now has it."""
+
+    writer: Writer
 
 
 class CopyNotice(msgspec.Struct, frozen=True, tag=7):
@@ -80,7 +92,16 @@ class CopyNotice(msgspec.Struct, frozen=True, tag=7):
     subjects: list[str]
 
 
-FileRequest = GetFilePlan | ListPaths | OfferPaths | PublishSavedFiles | GetSavedFiles | ServeSavedFiles | CopyNotice
+FileRequest = (
+    GetFilePlan
+    | ListPaths
+    | OfferPaths
+    | PublishSavedFiles
+    | GetSavedFiles
+    | ServeSavedFiles
+    | CollectSavedFiles
+    | CopyNotice
+)
 
 
 class FileFrame(msgspec.Struct, frozen=True, tag_field="t", tag=1, array_like=True):
@@ -143,13 +164,18 @@ def decode_json(data: bytes, kind: Any) -> Any:
         raise InvalidMessageError(f"a message about files is damaged: {error}") from None
 
 
-def file_link_settings(job_name: str, key: JobKey | None, on_event: Callable[[LinkEvent], None]) -> LinkSettings:
+def derive_file_secret(key: JobKey | None) -> bytes | None:
+    """A worker gives this secret, and not the job key, to the processes of a DataLoader that are no forks."""
+    return None if key is None else key.derive_subkey("script files")
+
+
+def make_file_link_settings(job_name: str, secret: bytes | None, on_event: Callable[[LinkEvent], None]) -> LinkSettings:
     return LinkSettings(
         identity=PeerIdentity(0, f"files_{secrets.token_hex(8)}"),  # a listener keeps one link for each role
         job_name=job_name,
         message_types=FileFrame | SavedFilesChanged,
         on_event=on_event,
-        credentials=None if key is None else TlsCredentials.issue(key),
-        insecure=key is None,
+        credentials=None if secret is None else TlsCredentials.issue(JobKey(secret)),
+        insecure=secret is None,
         limits=_LINK_LIMITS,
     )

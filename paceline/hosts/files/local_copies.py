@@ -1,7 +1,10 @@
 """Puts fetched files where the script looks for them, and never replaces or deletes a file of the user's.
 
-~/.cache/paceline/me@laptop/fetched/PATH     where a file arrives; it stays there if PATH is taken or not writable
-                           /placed/HASH      marks a path as paceline's, while it keeps its size and time
+~/.cache/paceline/me@laptop/fetched/PATH      where a file arrives; it stays there unless PATH is in the project
+                           /placed/HASH       marks a path as paceline's, while it keeps its size and time
+                           /written/HASH      marks a path that a script has written; holds it while no other machine
+                                              has the file (``paceline clean`` reads these)
+                           /replaced/TIME/    such files, once a later run needs their paths
 """
 
 from __future__ import annotations
@@ -14,7 +17,12 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
+from functools import lru_cache
+from itertools import takewhile
+from pathlib import Path
 
+from paceline.hosts.files.cleanup_list import CleanupList
+from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
 from paceline.protocol.hosts.file_plan import FileStatus, is_within, iter_path_and_parents
 
 _DIRECTORY_MARK = "directory"
@@ -32,12 +40,15 @@ class Owner(Enum):
 
 class LocalCopies:
     """``directory``: this machine's cache for the first machine's files. ``run_start_ns``: by the clock of this
-    machine's files. Methods raise OSError."""
+    machine's files. ``arrivals_name``: of the directory in which files arrive; only objects with the same one take
+    turns. Methods raise OSError."""
 
-    def __init__(self, directory: str, run_start_ns: int) -> None:
+    def __init__(self, directory: str, run_start_ns: int, arrivals_name: str = "fetched") -> None:
         self._directory = directory
         self._run_start_ns = run_start_ns
-        self.fetched_directory = f"{directory}/fetched"
+        self._lock_path = f"{directory}/placed/{arrivals_name}.lock"
+        self.fetched_directory = f"{directory}/{arrivals_name}"
+        self._cleanup_list = CleanupList(f"{directory}/placed")
 
     def find_owner(self, path: str) -> Owner:
         try:
@@ -54,6 +65,12 @@ class LocalCopies:
             return Owner.THIS_RUN
         return Owner.EARLIER_RUN if is_in_copy else Owner.USER
 
+    def has_changed_in_run(self, path: str) -> bool:
+        return any(file.is_new for file in walk_files(path, UNLIMITED_DEPTH, start_ns=self._run_start_ns))
+
+    def is_in_copy(self, path: str) -> bool:
+        return is_within(os.path.realpath(os.path.dirname(path)), self._directory)
+
     def find_current_copy(self, path: str, wanted: FileStatus) -> str | None:
         """Returns where this machine has the file, judging by size and time, as rsync does."""
         for candidate in (path, self.fetched_directory + path):
@@ -66,20 +83,16 @@ class LocalCopies:
     def place(self, path: str) -> str:
         """Moves a fetched file to ``path``, if it may. Returns where the file is."""
         fetched = self.fetched_directory + path
-        directory = os.path.dirname(path)
-        # In the copy of the project, a link to the user's file may go.
-        is_in_copy = is_within(os.path.realpath(directory), self._directory)
-        owner = self.find_owner(path)
-        may_replace = owner is Owner.PACELINE or (is_in_copy and owner is not Owner.THIS_RUN)
-        if (os.path.lexists(path) and not may_replace) or self.make_directory(directory) != directory:
-            return fetched
-        temporary = f"{directory}/.paceline-{os.urandom(4).hex()}"
+        temporary = f"{os.path.dirname(path)}/.paceline-{os.urandom(4).hex()}"
         try:
-            try:
-                os.link(fetched, temporary)
-            except OSError:  # another file system
-                shutil.copy2(fetched, temporary)
+            if not self._make_room(path):
+                return fetched
             # Mark first: another worker would take an unmarked file for one that the script has written.
+            self._mark(path, _stat_signature(os.stat(fetched)))
+            with suppress(OSError):
+                os.replace(fetched, path)
+                return path
+            shutil.copy2(fetched, temporary)  # another file system
             self._mark(path, _stat_signature(os.stat(temporary)))
             os.replace(temporary, path)
         except OSError:
@@ -89,13 +102,40 @@ class LocalCopies:
         os.unlink(fetched)
         return path
 
+    def link(self, path: str) -> str:
+        """Makes ``path`` a link to the fetched file until the run's end, if it may. Returns where the file is."""
+        fetched = self.fetched_directory + path
+        with suppress(OSError):
+            self.mark_copy(fetched)
+            if self._is_link_to_fetched(path):
+                return path
+            if self._make_room(path):
+                self._cleanup_list.add(path)
+                Path(path).unlink(missing_ok=True)
+                os.symlink(fetched, path)
+                return path
+        return fetched
+
+    def delete_at_end(self, path: str) -> None:
+        self.mark_copy(self.fetched_directory + path)
+        self._cleanup_list.add(self.fetched_directory + path)
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """The last process that leaves this block removes the links, the hidden files and the empty directories."""
+        with suppress(OSError):
+            self._create_directories()
+        with self._cleanup_list.in_use(self._remove_temporary):
+            yield
+
     def make_directory(self, path: str) -> str:
         """Returns ``path``; or the directory that stands for it, if it cannot be made."""
-        missing = [each for each in iter_path_and_parents(path) if not os.path.isdir(each)]
+        missing = [*takewhile(lambda each: not os.path.isdir(each), iter_path_and_parents(path))]
         try:
             for directory in reversed(missing):
                 self.mark_directory(directory)
                 os.makedirs(directory, 0o700, exist_ok=True)
+                self._cleanup_list.add(directory)
         except OSError:
             os.makedirs(self.fetched_directory + path, exist_ok=True)
             return self.fetched_directory + path
@@ -104,53 +144,121 @@ class LocalCopies:
     def mark_directory(self, path: str) -> None:
         self._mark(path, _DIRECTORY_MARK)
 
-    def mark_saved(self, path: str) -> None:
-        """Notes for later runs that worker 0 has saved this version of the file here."""
-        with suppress(OSError):
-            self._mark(os.path.realpath(path), f"saved {_stat_signature(os.stat(path))}")
+    def mark_copy(self, path: str) -> None:
+        self._mark(path, _stat_signature(os.stat(path)))
 
-    def is_marked_saved(self, path: str) -> bool:
-        return os.access(self._mark_path(os.path.realpath(path), f"saved {_stat_signature(os.stat(path))}"), os.F_OK)
+    def mark_written(self, real_path: str, *, is_only_copy: bool) -> None:
+        """Notes for later runs, and for ``paceline clean``, that a script has written the file here."""
+        with suppress(OSError):
+            self._create_directories()
+            self._written_mark(real_path).write_bytes(os.fsencode(real_path) * is_only_copy)
+
+    def is_marked_written(self, path: str) -> bool:
+        return self._written_mark(os.path.realpath(path)).exists()
 
     def discard(self, path: str, *, keeps_used_directories: bool = True) -> None:
-        """Deletes the copies at or below ``path``. A script may be about to write into a directory that this run has
-        used."""
+        """Deletes the copies at or below ``path``, and what earlier runs have written in the copy of the project. A
+        script may be about to write into a directory that this run has used."""
+        owner = self.find_owner(path)
+        is_link = self._is_link_to_fetched(path)
         with suppress(OSError):
-            os.unlink(self.fetched_directory + path)
+            if not (is_link and owner is Owner.THIS_RUN):
+                os.unlink(self.fetched_directory + path)
         with suppress(OSError):
-            if self.find_owner(path) is not Owner.PACELINE:
-                return
-            if not os.path.isdir(path):
+            if is_link and owner is not Owner.THIS_RUN:
                 os.unlink(path)
-                return
-            is_old = os.stat(path).st_ctime_ns < self._run_start_ns
-            for name in os.listdir(path):
-                self.discard(f"{path}/{name}", keeps_used_directories=keeps_used_directories)
-            if (is_old or not keeps_used_directories) and not is_within(os.getcwd(), path):
-                os.rmdir(path)
+            elif owner is Owner.EARLIER_RUN and self.is_marked_written(path):
+                self._back_up_replaced_file(path)
+            elif owner is Owner.PACELINE and not os.path.isdir(path):
+                os.unlink(path)
+            elif owner is Owner.PACELINE:
+                is_old = os.stat(path).st_ctime_ns < self._run_start_ns
+                for name in os.listdir(path):
+                    self.discard(f"{path}/{name}", keeps_used_directories=keeps_used_directories)
+                if (is_old or not keeps_used_directories) and not is_within(os.getcwd(), path):
+                    os.rmdir(path)
 
     @contextmanager
     def lock(self) -> Iterator[None]:
         """Makes the processes of this machine take turns, so that a file travels once."""
         self._create_directories()
-        with open(f"{self._directory}/placed/lock", "wb") as file:
+        with open(self._lock_path, "wb") as file:
             with suppress(OSError):  # some network file systems have no locks
                 fcntl.lockf(file, fcntl.LOCK_EX)
             yield
 
+    def _make_room(self, path: str) -> bool:
+        """True if ``path`` may be created or replaced. In the copy of the project, a link to the user's file may go."""
+        if os.path.lexists(path):
+            owner = self.find_owner(path)
+            if owner is not Owner.PACELINE and (owner is Owner.THIS_RUN or not self.is_in_copy(path)):
+                return False
+            if owner is Owner.EARLIER_RUN and not os.path.islink(path):
+                self._back_up_replaced_file(path)
+        return self.make_directory(directory := os.path.dirname(path)) == directory
+
+    def _back_up_replaced_file(self, path: str) -> None:
+        """Deletes a file that the first machine has got, and moves any other."""
+        mark = self._written_mark(os.path.realpath(path))
+        if mark.exists() and not mark.read_bytes():
+            os.unlink(path)
+            return
+        target = f"{self._directory}/replaced/{self._run_start_ns // 10**9}{path.removeprefix(self._directory)}"
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        os.replace(path, target)
+        if mark.exists():
+            self.mark_written(target, is_only_copy=True)
+            mark.unlink()
+
+    def _remove_temporary(self, path: str) -> None:
+        if self._is_link_to_fetched(path):
+            owner = self.find_owner(path)
+            os.unlink(path)
+            if owner not in (Owner.PACELINE, Owner.NOBODY):  # the script has written through the link
+                shutil.move(self.fetched_directory + path, path)
+        elif os.path.isdir(path):
+            if not is_within(os.getcwd(), path):
+                os.rmdir(path)
+        elif is_within(path, self.fetched_directory) and self.find_owner(path) is Owner.PACELINE:
+            os.unlink(path)
+
+    def _is_link_to_fetched(self, path: str) -> bool:
+        return os.path.islink(path) and os.readlink(path) == self.fetched_directory + path
+
     def _mark(self, path: str, version: str) -> None:
         directory, name = os.path.split(path)
-        mark = self._mark_path(os.path.join(os.path.realpath(directory), name), version)
+        mark = self._mark_path(os.path.join(_resolve_directory(directory), name), version)
         self._create_directories()
         os.close(os.open(mark, os.O_CREAT | os.O_WRONLY, 0o600))
 
     def _mark_path(self, real_path: str, version: str) -> str:
-        return f"{self._directory}/placed/{hashlib.sha256(os.fsencode(f'{version} {real_path}')).hexdigest()[:32]}"
+        return f"{self._directory}/placed/{_hash_text(f'{version} {real_path}')}"
+
+    def _written_mark(self, real_path: str) -> Path:
+        return Path(self._directory, "written", _hash_text(real_path))
 
     def _create_directories(self) -> None:
-        for directory in (os.path.dirname(self._directory), self._directory, f"{self._directory}/placed"):
-            if not os.access(directory, os.F_OK):
-                os.makedirs(directory, 0o700, exist_ok=True)
+        if not os.access(f"{self._directory}/written", os.F_OK):
+            for name in ("..", ".", "placed", "written"):
+                os.makedirs(os.path.normpath(f"{self._directory}/{name}"), 0o700, exist_ok=True)
+
+
+def _resolve_directory(path: str) -> str:
+    """A cached ``os.path.realpath``. A repeated call costs one ``stat`` instead of one for each parent directory."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return os.path.realpath(path)
+    return _cached_real_path(path, status.st_dev, status.st_ino)
+
+
+@lru_cache(maxsize=4096)
+def _cached_real_path(path: str, _device: int, _inode: int) -> str:
+    return os.path.realpath(path)
+
+
+def _hash_text(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:32]
 
 
 def _stat_signature(status: os.stat_result) -> str:

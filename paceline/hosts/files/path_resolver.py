@@ -1,27 +1,28 @@
 """Decides which version of a file the script gets on this machine, and has it copied.
 
-| This machine has | An input of the first machine | A file that worker 0 has saved |
+| This machine has | An input of the first machine | A file that another worker has saved |
 |---|---|---|
-| nothing, or an older copy | is copied | is copied |
+| nothing, a copy, or a file of an earlier run | is copied | is copied |
 | a file of the user's | is not used, unless --include-files names it | is read from paceline's cache |
 | a file that the script has written here in this run | is not used | is not used; a warning if the two differ |
 
 Inputs are not added to a directory of the user's, which may hold this machine's own shards, unless the script opens
-them. Saved files count from the worker's first collective call or step on.
+them. Saved files count from the worker's first collective call or step on. A copy goes once its source has gone.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import re
 import shlex
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
-from paceline.core.process.machine_directories import find_roots
+from paceline.core.process.machine_directories import find_token_files
 from paceline.errors import format_warning
+from paceline.hosts.files.background_fetcher import BackgroundFetcher
 from paceline.hosts.files.file_copier import FileCopier
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
 from paceline.hosts.files.file_requests import Source
@@ -35,10 +36,10 @@ from paceline.protocol.hosts.file_plan import (
     FileStatus,
     PathRole,
     is_hidden_below,
+    is_within,
     iter_path_and_parents,
     translate_path,
 )
-from paceline.system.map_via_proc import host_id
 
 _MAX_LISTED_WEIGHTS_BYTES = 1_000_000  # larger files are rather checkpoints than samples
 _MAX_CHECKED_FILES = 32  # a directory from which the script reads more saved files holds samples
@@ -64,14 +65,17 @@ class PathResolver:
     """Paths are absolute and this machine's; a *name* is a path on the coordinator's machine. Hold the client's lock.
     Methods raise HostError."""
 
-    def __init__(self, client: ScriptFileClient, copies: LocalCopies, host_name: str) -> None:
+    def __init__(
+        self, client: ScriptFileClient, copies: LocalCopies, host_name: str, background: BackgroundFetcher
+    ) -> None:
         self._client = client
         self._plan = client.source.plan
         self._copies = copies
-        self._copier = FileCopier(client, copies, host_name)
+        self._copier = FileCopier(client, copies, host_name, self._place)
+        self._background = background
         self._host_name = host_name
-        self._roots = find_roots()
-        self._is_on_source = client.source.host_id == host_id() and self._roots == self._plan.roots
+        self._roots = client.roots
+        self._is_on_source = client.is_on_source
         self._inputs = RemoteListings(client, "inputs")
         self._saved = RemoteListings(client, "saved")
         self._related_files = RelatedFiles(self._plan)
@@ -79,14 +83,15 @@ class PathResolver:
         self._paths_removed_since_collective = set[str]()
         self._num_applied_publications = 0
         self._checked_paths_by_directory = dict[str, set[str]]()
+        self.location_by_path = dict[str, str]()  # of the copies that the script reads in place of a file here
         self.has_synchronized = False
         self.is_hub_reachable = False  # True while Hugging Face answers this machine, which then downloads for itself
 
     def prefetch(self) -> None:
         """Copies the planned files, and deletes outdated copies, which a C library could still open."""
         wanted = dict[str, FileStatus]()
-        for name in self._plan.role_by_path:
-            path = translate_path(name, *(_without_home(roots) for roots in (self._plan.roots, self._roots)))[0]
+        planned = [(name, path) for name in self._plan.role_by_path for path in self._list_local_paths(name)]
+        for name, path in planned:
             owner = self._copies.find_owner(path)
             is_own = owner is Owner.USER and self._plan.find_role(name) is not PathRole.INCLUDED
             if self._is_on_source or is_own or not self._find_input_names(path):
@@ -100,20 +105,18 @@ class PathResolver:
             for local in () if self._client.source.is_after_failover else [*walk_files(path, UNLIMITED_DEPTH)]:
                 status = status_by_path.get(local.path)
                 if not (status and (status.is_directory or status.is_new or self._copier.locate(local.path, status))):
-                    self._copies.discard(local.path)
+                    self._discard_input(local.path)
             wanted |= {each: status for each, status in status_by_path.items() if self._plan.is_prefetched(status.path)}
         self._copy_inputs(wanted)
 
     def resolve(self, path: str, access: Access) -> ResolvedPath:
         """Raises FileNotFoundError for a saved file that must not travel."""
         self._refresh_saved_files()
-        if (name := self._find_saved_name(path)) and self.has_synchronized:
+        if (name := self.find_saved_name(path)) and self.has_synchronized:
             return self._resolve_saved(path, name, access)
         resolved = self._resolve_input(path, access)
         if name and access is Access.READ and not os.path.exists(resolved.location):
             return self._resolve_saved(path, name, access)
-        if not name and access is Access.READ and resolved.location == path and path.endswith(WEIGHT_SUFFIXES):
-            self._warn_if_saved_here_only(path)
         return resolved
 
     def list_remote_entries(self, path: str) -> dict[str, bool]:
@@ -124,17 +127,16 @@ class PathResolver:
             files = self._inputs.list_tree(name, path, 1)
             if files:
                 files = {each: status for each, status in files.items() if self._is_settled(status)}
-                files = self._drop_foreign_shards(path, files, (Owner.THIS_RUN, Owner.USER))
                 # The script may pass these names to native code, or to processes that it spawns.
                 self._copy_inputs(
                     {each: status for each, status in files.items() if self._is_fetched_when_listed(status, name)}
                 )
                 break
         files = {each: status for each, status in files.items() if each not in self._removed_paths}
-        if (saved_name := self._find_saved_name(path)) and self.has_synchronized:
-            saved = self._drop_foreign_shards(path, self._saved.list_tree(saved_name, path, 1), (Owner.THIS_RUN,))
+        if (saved_name := self.find_saved_name(path)) and self.has_synchronized:
+            saved = self._saved.list_tree(saved_name, path, 1)
             saved = {each: status for each, status in saved.items() if each not in self._paths_removed_since_collective}
-            files = saved | {each: status for each, status in files.items() if not self._find_saved_name(each)}
+            files = saved | {each: status for each, status in files.items() if not self.find_saved_name(each)}
         if path in files:
             self._discard_unlisted(path, files)
         return {os.path.basename(each): status.is_directory for each, status in files.items() if each != path}
@@ -147,7 +149,7 @@ class PathResolver:
     def record_removal(self, path: str) -> None:
         """Keeps an input that the script deletes here from coming back, and a saved file until the next collective
         call."""
-        if self._find_saved_name(path):
+        if self.find_saved_name(path):
             self._paths_removed_since_collective.add(path)
         if self._find_input_names(path):
             self._removed_paths.add(path)
@@ -157,7 +159,7 @@ class PathResolver:
         self._paths_removed_since_collective.clear()
 
     def update_native_copies(self) -> None:
-        """Replaces the copies that worker 0 has saved again, if a C library may open them directly."""
+        """Replaces the copies that another worker has saved again, if a C library may open them directly."""
         if self._is_on_source:
             return
         self._refresh_saved_files()
@@ -179,6 +181,14 @@ class PathResolver:
                 self._copies.mark_directory(path)
 
     # --- inputs ---
+
+    def _list_local_paths(self, name: str) -> list[str]:
+        """Returns where the script may look for an input here. A path of ``--include-files`` can have two places."""
+        roots = self._plan.roots
+        paths = translate_path(name, _without_home(roots), _without_home(self._roots))[:1]
+        if self._plan.role_by_path[name] is PathRole.INCLUDED and not is_within(name, roots["work"]):
+            paths.append(translate_path(name, roots, self._roots)[0 if is_within(name, roots["home"]) else -1])
+        return [*dict.fromkeys(paths)]
 
     def _find_input_names(self, path: str) -> list[str]:
         if self._is_on_source or not self._removed_paths.isdisjoint(iter_path_and_parents(path)):
@@ -203,8 +213,12 @@ class PathResolver:
         known = self._inputs.find_known_status(names[0])
         if known and not known.is_directory and self._copies.find_current_copy(path, known) == path:
             return ResolvedPath(path)  # the usual case for a sample, without the cost of finding its owner
+        if path in find_token_files():  # the script may have set HF_TOKEN_PATH after the plan was made
+            return ResolvedPath(path)
         owner = self._copies.find_owner(path)
         if PathRole.INCLUDED not in map(self._plan.find_role, names):
+            if owner is Owner.USER and access is Access.READ:
+                self._warn_if_left_by_earlier_run(path, names[0])
             if owner in (Owner.USER, Owner.THIS_RUN):
                 return ResolvedPath(path)
             if owner is Owner.NOBODY and access is Access.STAT and self._is_in_own_directory(path):
@@ -212,14 +226,32 @@ class PathResolver:
         status = next(filter(None, (self._inputs.find_status(name) for name in names)), None)
         if status is None and access is Access.READ and self.has_synchronized:  # a subprocess may have made it since
             status = next(iter(self._inputs.list_tree(names[0], path, 0).values()), None)
-        if status is None:
-            if not self._plan.find_cache(names[0]):
-                self._copies.discard(path)
+        is_named = status is not None and status.path in self._plan.role_by_path
+        is_needed = access is Access.READ and (self.has_synchronized or is_named)
+        if status is None or not (self._is_settled(status) or is_needed):
+            if not (self._plan.find_cache(names[0]) or (status and self._copier.locate(path, status))):
+                self._discard_input(path)
             return ResolvedPath(path)
-        is_needed = access is Access.READ and (self.has_synchronized or status.path in self._plan.role_by_path)
-        if not (self._is_settled(status) or is_needed) or not self._may_use_input(path, status):
-            return ResolvedPath(path)
-        return self._provide("inputs", path, status, access)
+        return (
+            self._provide("inputs", path, status, access) if self._may_use_input(path, status) else ResolvedPath(path)
+        )
+
+    def _discard_input(self, path: str) -> None:
+        """Keeps what may be this run's version of a saved file."""
+        is_saved = self.find_saved_name(path) is not None
+        if not (is_saved and (self._client.source.is_resumed or self._copies.has_changed_in_run(path))):
+            self._discard(path)
+
+    def _warn_if_left_by_earlier_run(self, path: str, name: str) -> None:
+        """Only warns, since paceline deletes no output of an earlier run from the user's own directories."""
+        if not self._copies.is_marked_written(path) or self.find_saved_name(path):
+            return
+        status = self._inputs.find_status(name)
+        if not status or status.is_new or self._copier.differs_from_source("inputs", path, status):
+            what = f"{self._host_name} reads {_format_path(path)} of an earlier run"
+            why = "the first machine does not have that file, or has another version"
+            fix = f"on {self._host_name}: rm {shlex.quote(path)}; or name it in --exclude-files to keep it"
+            self._client.notify_user(format_warning(what, why=why, fix=fix), f"{os.path.dirname(path)} is older")
 
     def _is_settled(self, status: FileStatus) -> bool:
         """False for a file that a script may be writing right now. Libraries fill their caches atomically."""
@@ -236,8 +268,8 @@ class PathResolver:
         owner = self._copies.find_owner(path)
         if self._plan.find_role(status.path) is PathRole.INCLUDED:
             return owner is not Owner.THIS_RUN
-        if owner is Owner.EARLIER_RUN:  # such as the results of a worker 0 that ran here
-            return os.stat(path).st_mtime_ns < status.mtime_ns
+        if owner is Owner.EARLIER_RUN:  # an unmarked one may be a module, or belong to the copy of a run
+            return self._copies.is_marked_written(path) or os.stat(path).st_mtime_ns < status.mtime_ns
         return owner in (Owner.NOBODY, Owner.PACELINE)
 
     def _may_fill(self, directory: str) -> bool:
@@ -261,12 +293,12 @@ class PathResolver:
 
     def _discard_unlisted(self, directory: str, files: dict[str, FileStatus]) -> None:
         for local in () if self._client.source.is_after_failover else [*walk_files(directory, 1)]:
-            if local.path in files or self._copies.find_owner(local.path) is not Owner.PACELINE:
+            if local.path in files or self._copies.find_owner(local.path) not in (Owner.PACELINE, Owner.EARLIER_RUN):
                 continue
-            if not self._find_saved_name(local.path):
+            if not self.find_saved_name(local.path):
                 self._resolve_input(local.path, Access.STAT)
             elif self.has_synchronized:
-                self._copies.discard(local.path, keeps_used_directories=False)
+                self._discard(local.path, keeps_used_directories=False)
 
     # --- saved files ---
 
@@ -276,7 +308,7 @@ class PathResolver:
         if self.has_synchronized and self._inputs.settled_ns != self._client.settled_ns:
             self._inputs = RemoteListings(self._client, "inputs", self._client.settled_ns)
 
-    def _find_saved_name(self, path: str) -> str | None:
+    def find_saved_name(self, path: str) -> str | None:
         saved = self._client.saved_files
         if not (
             saved.mtime_ns_by_path and self._paths_removed_since_collective.isdisjoint(iter_path_and_parents(path))
@@ -292,9 +324,8 @@ class PathResolver:
         owner = self._copies.find_owner(path)
         if not saved_ns and owner is Owner.PACELINE and access is Access.STAT:
             self._copy_saved_files(self._related_files.select_in_directory(self._saved, path, name))
-        if (not saved_ns and os.path.isdir(path)) or (
-            owner is Owner.THIS_RUN and (access is Access.STAT or self._is_on_source)
-        ):
+        is_own_current = access is Access.STAT or self._is_on_source or not _is_older(path, saved_ns)
+        if (not saved_ns and os.path.isdir(path)) or (owner is Owner.THIS_RUN and is_own_current):
             return ResolvedPath(path)
         if not self._plan.serves_saved_file(name):
             if access is Access.READ and owner is not Owner.THIS_RUN:
@@ -307,12 +338,12 @@ class PathResolver:
         if owner is Owner.THIS_RUN:
             if status and _is_older(path, status.mtime_ns) and self._copier.differs_from_source("saved", path, status):
                 why = "the script has written it on both machines"
-                self._warn(path, "its own", why, "save it on worker 0 only, or put the rank into its name")
+                self._warn(path, "its own", why, "save it on one worker only, or put the rank into its name")
             return ResolvedPath(path)
         if status and status.mtime_ns >= saved_ns:
             return self._provide("saved", path, status, access)
         if status is None and not self._client.source.is_after_failover:
-            self._copies.discard(path)
+            self._discard(path)
         resolved = ResolvedPath(path) if status is None else self._provide("saved", path, status, access)
         if access is Access.READ and _is_older(resolved.location, saved_ns):
             why = "that one was deleted or replaced, or is on a machine that has left the run"
@@ -333,21 +364,6 @@ class PathResolver:
         }
         self._copier.copy("saved", files)
 
-    def _warn_if_saved_here_only(self, path: str) -> None:
-        """Warns if the script continues from a checkpoint that an earlier run's worker 0 has left on this machine."""
-        if self._is_on_source or self._client.source.has_one_worker_host or not self._plan.has_shared_data:
-            return
-        if self._copies.find_owner(path) in (Owner.USER, Owner.EARLIER_RUN) and self._copies.is_marked_saved(path):
-            name = translate_path(path, self._roots, self._plan.roots)[0]
-            status = self._inputs.find_status(name)
-            if not self._plan.is_excluded(name) and (
-                not status or status.mtime_ns // 10**9 < int(os.stat(path).st_mtime)
-            ):
-                what = f"{self._host_name} loads {os.path.relpath(path)}, which the other machines do not get"
-                why = "an earlier run has saved it there, and only the first machine's files are copied"
-                fix = f"unless they share that disk: scp {shlex.join([f'{self._host_name}:{path}', name])}"
-                self._client.notify_user(format_warning(what, why=why, fix=fix), what)
-
     def _report_withheld_file(self, path: str, saved_ns: int) -> None:
         why = "--exclude-files names it"
         fix = "remove it from --exclude-files"
@@ -355,32 +371,21 @@ class PathResolver:
             why = "with --data own, what a script saves stays on its machine"
             fix = f"--include-files {shlex.quote(os.path.relpath(path))}"
         if not os.path.exists(path):
-            text = f"worker 0 has saved this file, but {self._host_name} does not get it: {why} (fix: {fix})"
+            text = f"another worker has saved this file, but {self._host_name} does not get it: {why} (fix: {fix})"
             raise FileNotFoundError(errno.ENOENT, text, os.path.relpath(path))
         if _is_older(path, saved_ns):
             self._warn(path, "an older", why, fix)
 
     def _warn(self, path: str, version: str, why: str, fix: str) -> None:
-        what = f"{self._host_name} reads {version} {os.path.relpath(path)}, not the one that worker 0 has saved"
+        what = f"{self._host_name} reads {version} {_format_path(path)}, not the one that another worker has saved"
         self._client.notify_user(format_warning(what, why=why, fix=fix), what)
 
     # --- both ---
 
-    def _drop_foreign_shards(
-        self, directory: str, files: dict[str, FileStatus], owners: tuple[Owner, ...]
-    ) -> dict[str, FileStatus]:
-        """Leaves ``shard-0`` out of a listing if this machine has written a ``shard-1`` that the source lacks."""
-        names = os.listdir(directory) if os.path.isdir(directory) else []
-        local = {os.path.join(directory, name) for name in names}
-        own = (each for each in local - files.keys() if self._copies.find_owner(each) in owners)
-        kinds = {re.sub(r"\d+", "0", each) for each in own}
-        return {
-            each: status
-            for each, status in files.items()
-            if each in local
-            or re.sub(r"\d+", "0", each) not in kinds
-            or self._plan.find_role(status.path) is PathRole.INCLUDED
-        }
+    def _discard(self, path: str, *, keeps_used_directories: bool = True) -> None:
+        """Removes an outdated copy. Does nothing on the first machine, where the file is an output of the run."""
+        if not self._is_on_source:
+            self._copies.discard(path, keeps_used_directories=keeps_used_directories)
 
     def _provide(self, source: Source, path: str, status: FileStatus, access: Access) -> ResolvedPath:
         listings, copy = (
@@ -388,6 +393,7 @@ class PathResolver:
         )
         if status.is_directory:
             is_found = access is Access.STAT and (source == "saved" or self._is_named_input(status.path))
+            is_found |= access is Access.STAT and self._related_files.is_model_snapshot(status.path)
             if is_found or self._related_files.is_hub_repository(status.path):
                 copy(self._related_files.select_in_directory(listings, path, status.path))
             return ResolvedPath(self._copies.make_directory(path))
@@ -395,25 +401,54 @@ class PathResolver:
             self._copies.make_directory(os.path.dirname(path))
             os.close(os.open(path, os.O_CREAT | os.O_WRONLY, 0o600))
             return ResolvedPath(path)
-        if not (location := self._copier.locate(path, status)):
+        if not self._copier.locate(path, status):
             if access is Access.STAT and path.endswith(WEIGHT_SUFFIXES):
-                self._copies.discard(path)
+                self._discard(path)
                 return ResolvedPath(path, status)
             if source == "saved" or self._may_fill(os.path.dirname(path)):
-                copy(self._related_files.select_siblings(listings, path, status.path))
-            self._copier.copy(source, {path: status})
-            location = self._copier.locate(path, status) or path
+                copy(self._related_files.select_tables(listings, path, status.path))
+                if batches := self._related_files.find_neighbours(listings, path, status.path):
+                    self._background.add(self._copy_batches(copy, batches))
+        self._copier.copy(source, {path: status})
+        location = self._copier.locate(path, status) or path
         if location != path and os.path.exists(path):
-            what = f"{self._host_name} keeps its own {os.path.relpath(path)}, and the script there reads a new copy"
+            self.location_by_path[path] = location
+            what = f"{self._host_name} keeps its own {_format_path(path)}, and the script there reads a new copy"
             why = "native libraries, such as tokenizers and h5py, would still read the old file"
             text = format_warning(what, why=why, fix=f"on {self._host_name}, rename {path}")
-            self._client.notify_user(what if path.endswith(WEIGHT_SUFFIXES) else text, f"{os.path.dirname(path)} kept")
+            is_opened_input = source == "inputs" and access is Access.READ and not path.endswith(NATIVE_SUFFIXES)
+            is_harmless = is_opened_input or path.endswith(WEIGHT_SUFFIXES)
+            self._client.notify_user(what if is_harmless else text, f"{os.path.dirname(path)} kept")
         return ResolvedPath(location)
+
+    def _copy_batches(
+        self, copy: Callable[[dict[str, FileStatus]], None], batches: Iterator[dict[str, FileStatus]]
+    ) -> Iterator[bool]:
+        for batch in batches:
+            removed = self._removed_paths | self._paths_removed_since_collective
+            copy({path: status for path, status in batch.items() if removed.isdisjoint(iter_path_and_parents(path))})
+            yield True
+
+    def _place(self, path: str, status: FileStatus) -> str:
+        """Only the project's visible files leave paceline's directory; others get a link. A hidden file outside the
+        project gets none unless a native reader may need it, since this machine's user would log in with ~/.netrc."""
+        name = status.path
+        is_in_work = is_within(path, self._roots["work"]) and not self._plan.find_cache(name)
+        is_in_project = is_in_work or self._copies.is_in_copy(path)
+        if not self._plan.is_hidden(name):
+            return self._copies.place(path) if is_in_project else self._copies.link(path)
+        self._copies.delete_at_end(path)
+        needs_link = is_in_project or name.endswith(NATIVE_SUFFIXES) or self._plan.find_role(name) is PathRole.INCLUDED
+        return self._copies.link(path) if needs_link else self._copies.fetched_directory + path
 
 
 def _without_home(roots: dict[str, str]) -> dict[str, str]:
     """Returns the roots for the paths that a script gets as arguments, or names relative to its working directory."""
     return {name: path for name, path in roots.items() if name not in ("home", "temporary")}
+
+
+def _format_path(path: str) -> str:
+    return min(os.path.relpath(path), path, key=len)
 
 
 def _is_older(path: str, time_ns: int) -> bool:

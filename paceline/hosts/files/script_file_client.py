@@ -6,36 +6,38 @@ import mmap
 import os
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TypeVar
 
+from paceline.core.process.machine_directories import find_roots
 from paceline.errors import HostError
 from paceline.hosts.files import file_requests as requests
-from paceline.hosts.files.file_requests import FileConnection, FileFrame, Source, decode_json, encode_json
+from paceline.hosts.files.file_requester import FileRequester
+from paceline.hosts.files.file_requests import FileConnection, FileFrame, Source, encode_json
 from paceline.network.connect import connect
-from paceline.network.files.file_fetching import fetch_files
-from paceline.network.files.file_protocol import FileEntry
-from paceline.network.job_key import JobKey
 from paceline.network.link import LinkEndedError
-from paceline.protocol.hosts.file_plan import FileStatus, is_normalized, is_within
 from paceline.protocol.hosts.saved_files import SavedFileList
+from paceline.system.map_via_proc import host_id
 
 T = TypeVar("T")
+ClientArguments = tuple[tuple[str, int], str, bytes | None, dict[str, str]]
 
 _FIRST_CONNECT_TIMEOUT_S = 10.0  # the server listens before any worker starts, so only a firewall takes longer
 _RECONNECT_TIMEOUT_S = 90.0  # longer than for the worker's own link, which reports a lost coordinator
 _MAX_ATTEMPTS = 5
-_DISK_HEADROOM_BYTES = 200_000_000
 
 
-class ScriptFileClient:
+class ScriptFileClient(FileRequester):
     """Connects to the server at ``address``. A forked process, such as a DataLoader's, opens its own connection when it
-    first needs one. Hold ``lock`` for every call but ``invalidate``. All methods raise HostError."""
+    first needs one. ``secret``: from ``derive_file_secret``. ``roots``: this machine's. Hold ``lock`` for every call
+    but ``invalidate``."""
 
-    def __init__(self, address: tuple[str, int], job_name: str, key: JobKey | None) -> None:
+    def __init__(
+        self, address: tuple[str, int], job_name: str, secret: bytes | None, roots: dict[str, str] | None = None
+    ) -> None:
         self._address = address
         self._job_name = job_name
-        self._key = key
+        self._secret = secret
+        self.reconnect_timeout_s = _RECONNECT_TIMEOUT_S
         self.lock = threading.RLock()
         self.saved_files = SavedFileList()
         self.settled_ns = 0  # when worker 0 last changed inputs, by the coordinator's clock
@@ -46,21 +48,27 @@ class ScriptFileClient:
         self._refreshed_at_invalidation = -1
         self._connection: FileConnection | None = self.open_connection(_FIRST_CONNECT_TIMEOUT_S)
         self.source: requests.FileSourceDescription = self.call(requests.GetFilePlan(), requests.FileSourceDescription)
+        self.roots = roots or find_roots()
+        self.is_on_source = self.source.host_id == host_id() and self.roots == self.source.plan.roots
         self.refresh_saved_files()
         os.register_at_fork(after_in_child=self._reset_after_fork)
+
+    @property
+    def arguments(self) -> ClientArguments:
+        return self._address, self._job_name, self._secret, self.roots
 
     @property
     def has_run_ended(self) -> bool:
         return self._has_ended_before_fork if self._connection is None else self._connection.link.closed_by_peer
 
-    def open_connection(self, timeout_s: float = _RECONNECT_TIMEOUT_S) -> FileConnection:
+    def open_connection(self, timeout_s: float | None = None) -> FileConnection:
         connection = FileConnection(self._on_publication)
-        settings = requests.file_link_settings(self._job_name, self._key, connection.on_event)
-        connection.link = connect(settings, self._address, timeout_s)
+        settings = requests.make_file_link_settings(self._job_name, self._secret, connection.on_event)
+        connection.link = connect(settings, self._address, timeout_s or self.reconnect_timeout_s)
         return connection
 
     def invalidate(self) -> None:
-        """Notes that worker 0 may have saved files."""
+        """Marks the cached list of saved files as stale, since another worker may have written files."""
         self._num_invalidations[0] += 1
 
     def refresh_saved_files(self) -> bool:
@@ -73,41 +81,16 @@ class ScriptFileClient:
         self._refreshed_at_invalidation = num_invalidations
         return True
 
-    def list_paths(self, source: Source, path: str, depth: int, settled_ns: int = 0) -> list[FileStatus]:
-        files = self.call(requests.ListPaths(path, depth, settled_ns), list[FileStatus], source)
-        return [file for file in files if is_normalized(file.path) and is_within(file.path, path)]
-
-    def offer_paths(self, source: Source, paths: list[str]) -> list[FileEntry | None]:
-        entries: list[FileEntry | None] = self.call(requests.OfferPaths(paths), list[FileEntry | None], source)
-        return entries
-
-    def fetch(
-        self, source: Source, entries: Sequence[FileEntry], directory: str, on_progress: Callable[[int, int], None]
-    ) -> None:
-        """Also raises OSError."""
-        self._retry_if_disconnected(
-            lambda connection: fetch_files(
-                _ContentChannel(connection, source),
-                entries,
-                directory,
-                on_progress=on_progress,
-                min_free_bytes=_DISK_HEADROOM_BYTES,
-            )
-        )
+    def announce_copy(self, source: Source, paths: Sequence[str]) -> None:
+        listed, names = self.source.plan.summarize_paths(paths)
+        kind = "saved files " * (source == "saved")
+        self.notify_user(f"copying {kind}to other machines: {listed}", *(kind + name for name in names))
 
     def notify_user(self, text: str, *subjects: str) -> None:
-        """Shows a line, unless a worker has shown one about each of the ``subjects``."""
         frame = FileFrame(encode_json(requests.CopyNotice(text, [*subjects])))
-        self._retry_if_disconnected(lambda connection: connection.send(frame))
+        self.exchange(lambda connection: connection.send(frame))
 
-    def call(self, request: requests.FileRequest, answer_type: Any, source: Source = "inputs") -> Any:
-        def exchange(connection: FileConnection) -> Any:
-            connection.send(FileFrame(encode_json(request), source))
-            return decode_json(connection.receive().data, answer_type)
-
-        return self._retry_if_disconnected(exchange)
-
-    def _retry_if_disconnected(self, exchange: Callable[[FileConnection], T]) -> T:
+    def exchange(self, talk: Callable[[FileConnection], T]) -> T:
         for _ in range(_MAX_ATTEMPTS):
             if self.has_run_ended:
                 raise HostError("the run has ended, so no more files are copied")
@@ -115,7 +98,7 @@ class ScriptFileClient:
                 self._connection = self.open_connection()
             connection = self._connection
             try:
-                return exchange(connection)
+                return talk(connection)
             except LinkEndedError as error:
                 connection.link.abort(str(error))
             except BaseException:
@@ -131,15 +114,3 @@ class ScriptFileClient:
         self._has_ended_before_fork = self.has_run_ended
         self.lock = threading.RLock()
         self._connection = None
-
-
-@dataclass(frozen=True)
-class _ContentChannel:
-    connection: FileConnection
-    source: Source
-
-    def send(self, request: bytes) -> None:
-        self.connection.send(FileFrame(request, self.source, is_content=True))
-
-    def receive(self) -> bytes:
-        return self.connection.receive().data

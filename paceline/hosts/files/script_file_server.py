@@ -1,12 +1,11 @@
 """Serves the script's files to all workers, from the coordinator's process.
 
 worker --"inputs"--> this machine's disk
-       --"saved"---> this machine's disk; or worker 0, over its own connection, if it runs on another machine
+       --"saved"---> this machine's disk <-- result_collector.py <-- the worker that has saved the file
 """
 
 from __future__ import annotations
 
-import json
 import os
 import threading
 from collections.abc import Callable
@@ -15,16 +14,20 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from paceline.core.process.machine_directories import find_writable_cache
 from paceline.hosts.files import file_requests as requests
 from paceline.hosts.files.disk_source import DiskSource
+from paceline.hosts.files.file_listing import decide_copy_time, is_withheld
 from paceline.hosts.files.file_requests import FileConnection, FileFrame, FileSourceDescription, decode_json
+from paceline.hosts.files.local_copies import LocalCopies
+from paceline.hosts.files.result_collector import ResultCollector
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.job_key import JobKey
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected
 from paceline.network.listener import Listener
-from paceline.protocol.hosts.file_plan import is_within
+from paceline.protocol.hosts.file_plan import CopyTime, is_within
 from paceline.protocol.hosts.link_session import InvalidMessageError
-from paceline.protocol.hosts.saved_files import SavedFileList
+from paceline.protocol.hosts.saved_files import SavedFile, SavedFileList, Writer
 from paceline.system.file_clock import read_file_clock_ns
 
 SAVED_FILES_LOG = "logs/saved-files.log"  # among the logs, so that the standby has it too
@@ -45,7 +48,7 @@ class ScriptFileServer:
         notify_user: Callable[[str], None],
     ) -> None:
         plan = description.plan
-        self._description = replace(description, has_one_worker_host=len({*endpoints.worker_host_names}) == 1)
+        self._description = description
         self._start_ns = start_ns
         self._settled_ns = 0
         self._notify_user = notify_user
@@ -53,25 +56,28 @@ class ScriptFileServer:
         self._saved_files = SavedFileList()
         self._log_path: Path | None = None
         self._has_run_started = threading.Event()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        copies = LocalCopies(f"{find_writable_cache()}/{description.copy_name}", start_ns, "collected")
+        self.results = ResultCollector(plan, copies, self._show_notice, is_insecure=key is None)
         self._disk_by_source = {
-            "inputs": DiskSource(plan.serves_input, start_ns=start_ns),
-            "saved": DiskSource(lambda path: path in self._saved_files and plan.serves_saved_file(path)),
+            "inputs": DiskSource(lambda path: decide_copy_time(plan, path) is not CopyTime.NEVER, start_ns=start_ns),
+            "saved": DiskSource(self._serves_saved_file, self.results.locate),
         }
-        self._main_worker: FileConnection | None = None  # set if worker 0 runs on another machine
-        self._relay_lock = threading.Lock()
         self._connections = dict[Link, FileConnection]()
-        settings = requests.file_link_settings(endpoints.job_name, key, self._on_event)
+        settings = requests.make_file_link_settings(
+            endpoints.job_name, requests.derive_file_secret(key), self._on_event
+        )
         self._listener = Listener(settings, endpoints.host, endpoints.file_port, reuse_port=True)
 
     def open_run_directory(self, directory: Path) -> None:
         """Continues the list of saved files, if the run was resumed or taken over."""
         self._log_path = directory / SAVED_FILES_LOG
+        self.results.run_directory = directory
         with self._lock, suppress(OSError), self._log_path.open("rb") as log:
             for line in log:
                 with suppress(InvalidMessageError):  # a line that a kill has cut off
-                    saved = decode_json(line, dict[str, int])
-                    self._saved_files.add({os.path.abspath(path): mtime_ns for path, mtime_ns in saved.items()})
+                    self._add_publication(_rename_paths(_decode_log_line(line), os.path.abspath), is_from_log=True)
+                    self._description = replace(self._description, is_resumed=True)
         self._has_run_started.set()
 
     def close(self) -> None:
@@ -92,37 +98,50 @@ class ScriptFileServer:
     def _serve(self, connection: FileConnection) -> None:
         self._has_run_started.wait(_RUN_START_TIMEOUT_S)
         try:
-            while connection is not self._main_worker:
+            while True:
                 frame = connection.receive()
                 request = None if frame.is_content else decode_json(frame.data, requests.FileRequest)
-                if isinstance(request, requests.ListPaths | requests.OfferPaths | None):
-                    connection.send(self._answer_from_disk(frame))
+                if isinstance(request, requests.ListPaths) and frame.source == "saved":
+                    files = *self._disk_by_source["saved"].list_paths(request), *self.results.list_remote_files(request)
+                    connection.send(FileFrame(requests.encode_json([*{file.path: file for file in files}.values()])))
+                elif isinstance(request, requests.ListPaths | requests.OfferPaths | None):
+                    if isinstance(request, requests.OfferPaths) and frame.source == "saved":
+                        self.results.fetch(request.paths)
+                    connection.send(self._disk_by_source[frame.source].answer(frame))
                 elif isinstance(request, requests.CopyNotice):
-                    self._show_notice(request)
+                    self._show_notice(request.text, *request.subjects)
                 elif isinstance(request, requests.ServeSavedFiles):
-                    with self._relay_lock:
-                        self._main_worker = connection
-                        connection.send(FileFrame(b""))
+                    self.results.add_connection(request.writer, connection)
+                    return
                 else:
                     connection.send(FileFrame(requests.encode_json(self._answer(request))))
         except (LinkEndedError, InvalidMessageError) as error:
             connection.link.abort(str(error))
 
-    def _answer_from_disk(self, frame: FileFrame) -> FileFrame:
-        """Uses this machine's disk if worker 0 is gone. Workers notice if that has an older file."""
-        if frame.source == "saved" and self._main_worker is not None:
-            with self._relay_lock, suppress(LinkEndedError):
-                self._main_worker.send(frame)
-                return self._main_worker.receive()
-        return self._disk_by_source[frame.source].answer(frame)
+    def _serves_saved_file(self, path: str) -> bool:
+        plan = self._description.plan
+        if not (path in self._saved_files and plan.serves_saved_file(path)) or is_withheld(plan, path):
+            return False
+        return self.results.has_result(path) or decide_copy_time(plan, path) is not CopyTime.NEVER
 
-    def _show_notice(self, notice: requests.CopyNotice) -> None:
+    def _show_notice(self, text: str, *subjects: str) -> None:
         with self._lock:
-            if not notice.subjects or not self._notified_subjects.issuperset(notice.subjects):
-                self._notified_subjects.update(notice.subjects)
-                self._notify_user(notice.text)
+            if not subjects or not self._notified_subjects.issuperset(subjects):
+                self._notified_subjects.update(subjects)
+                self._notify_user(text)
 
-    def _answer(self, request: requests.GetFilePlan | requests.GetSavedFiles | requests.PublishSavedFiles) -> object:
+    def _answer(
+        self,
+        request: requests.GetFilePlan
+        | requests.GetSavedFiles
+        | requests.PublishSavedFiles
+        | requests.CollectSavedFiles,
+    ) -> object:
+        if isinstance(request, requests.CollectSavedFiles):
+            publications = self.results.collect(request.writer)
+            for publication in publications:
+                self._add_publication(publication)
+            return {file.location: file.is_collected for each in publications for file in each.files.values()}
         with self._lock:
             if isinstance(request, requests.GetFilePlan):
                 return replace(self._description, run_age_ns=read_file_clock_ns() - self._start_ns)
@@ -131,19 +150,34 @@ class ScriptFileServer:
                 return self._saved_files.num_publications, changes, self._settled_ns
             if request.has_changed_inputs:
                 self._settled_ns = read_file_clock_ns()
-            self._saved_files.add(request.mtime_ns_by_path)
-            self._append_to_log(request.mtime_ns_by_path)
+            self._add_publication(request)
         for link in list(self._connections):
             with suppress(LinkEndedError, TimeoutError):
                 link.send(requests.SavedFilesChanged(), timeout_s=0)
         return None
 
-    def _append_to_log(self, mtime_ns_by_path: dict[str, int]) -> None:
+    def _add_publication(self, publication: requests.PublishSavedFiles, *, is_from_log: bool = False) -> None:
         work = self._description.plan.roots["work"]
-        portable = {
-            os.path.relpath(path, work) if is_within(path, work) else path: mtime_ns
-            for path, mtime_ns in mtime_ns_by_path.items()
-        }
-        if portable and self._log_path is not None:
-            with suppress(OSError), self._log_path.open("a") as log:
-                log.write(json.dumps(portable) + "\n")
+        with self._lock:
+            has_changed = self.results.add(publication, is_from_log=is_from_log)
+            self._saved_files.add({path: self.results.find_current_mtime_ns(path) for path in publication.files})
+            if has_changed and self._log_path and not is_from_log:
+                line = _rename_paths(
+                    publication, lambda path: os.path.relpath(path, work) if is_within(path, work) else path
+                )
+                with suppress(OSError), self._log_path.open("ab") as log:
+                    log.write(requests.encode_json(line) + b"\n")
+
+
+def _decode_log_line(line: bytes) -> requests.PublishSavedFiles:
+    """Version 0.7.0 wrote only the paths and times of worker 0's files. Raises InvalidMessageError."""
+    with suppress(InvalidMessageError):
+        mtime_ns_by_path = decode_json(line, dict[str, int])
+        return requests.PublishSavedFiles(Writer(), {path: SavedFile(ns) for path, ns in mtime_ns_by_path.items()})
+    publication: requests.PublishSavedFiles = decode_json(line, requests.PublishSavedFiles)
+    return publication
+
+
+def _rename_paths(publication: requests.PublishSavedFiles, rename: Callable[[str], str]) -> requests.PublishSavedFiles:
+    files = {rename(path): file for path, file in publication.files.items()}
+    return replace(publication, files=files, removed=[*map(rename, publication.removed)])

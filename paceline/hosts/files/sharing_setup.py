@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from paceline.core.patches import patch_list
@@ -11,8 +12,9 @@ from paceline.core.process import file_sharing
 from paceline.core.process import process_context as contexts
 from paceline.errors import HostError, format_warning
 from paceline.hosts.files.file_hooks import FileHooks
+from paceline.hosts.files.file_requests import derive_file_secret
 from paceline.hosts.files.hub_fallback import HubFallback
-from paceline.hosts.files.script_file_client import ScriptFileClient
+from paceline.hosts.files.script_file_client import ClientArguments, ScriptFileClient
 from paceline.hosts.files.worker_files import WorkerFiles
 from paceline.network.job_key import JobKey
 
@@ -30,16 +32,20 @@ def connect_worker_files(
     Call this before the worker's exit handler is installed: worker 0 may serve files after its script has ended.
     """
 
-    def is_main() -> bool:
+    def get_rank() -> int | None:
         worker: Any = contexts.current_worker
-        return rank == 0 or (worker is not None and worker.runtime.is_main)
+        return 0 if worker is not None and worker.runtime.is_main else rank
 
+    if not address[1]:
+        return None
     try:
-        return WorkerFiles(ScriptFileClient(address, job_name, key), host_name, is_main) if address[1] else None
+        files = WorkerFiles(ScriptFileClient(address, job_name, derive_file_secret(key)), host_name, get_rank)
     except HostError as error:
         what = f"worker {rank} gets no files from other machines, so it may load an old one after worker 0 has saved"
         notify_user(format_warning(what, why=error.what, fix=f"open port {address[1]} of {address[0]}"))
         return None
+    atexit.register(files.publisher.wait_until_served)
+    return files
 
 
 def share_files(files: WorkerFiles | None) -> None:
@@ -51,9 +57,25 @@ def share_files(files: WorkerFiles | None) -> None:
         with files.around_collective():
             return original(*args, **kwargs)
 
-    files.call_locked(files.resolver.prefetch, None)
-    file_sharing.current = files
-    FileHooks(files).install()
-    HubFallback(files).install()
+    files.start()
+    hooks = _install_hooks(files)
     patch_list.REMOTE_FILES.wrap("barrier", barrier)
-    atexit.register(files.publish)
+    atexit.register(files.finish)
+    atexit.register(hooks.flush_written_files)
+    file_sharing.prepare_spawned_loader = lambda: partial(
+        _share_files_in_loader, files.client.arguments, files.host_name, files.resolver.has_synchronized
+    )
+
+
+def _share_files_in_loader(arguments: ClientArguments, host_name: str, has_synchronized: bool) -> None:
+    files = WorkerFiles(ScriptFileClient(*arguments), host_name, lambda: None)
+    files.resolver.has_synchronized = has_synchronized
+    _install_hooks(files)
+
+
+def _install_hooks(files: WorkerFiles) -> FileHooks:
+    file_sharing.current = files
+    hooks = FileHooks(files)
+    hooks.install()
+    HubFallback(files).install()
+    return hooks

@@ -1,17 +1,16 @@
 """Connects a worker's script to the files of the other machines.
 
-the script opens a file --> file_hooks.py --> path_resolver.py --> file_copier.py --> script_file_server.py
-worker 0 writes a file  --> file_hooks.py --> save_publisher.py ----------------------^
+the script opens a file  --> file_hooks.py --> path_resolver.py --> file_copier.py --> script_file_server.py
+the script writes a file --> file_hooks.py --> save_publisher.py ----------------------^
 """
 
 from __future__ import annotations
 
-import atexit
 import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -19,31 +18,54 @@ from paceline.core.process import file_sharing, run_in_fork
 from paceline.core.process.machine_directories import find_writable_cache
 from paceline.core.process.user_traceback import is_user_file
 from paceline.errors import HostError
+from paceline.hosts.files.background_fetcher import BackgroundFetcher
 from paceline.hosts.files.local_copies import LocalCopies
 from paceline.hosts.files.path_resolver import Access, PathResolver, ResolvedPath
 from paceline.hosts.files.save_publisher import SavePublisher
 from paceline.hosts.files.script_file_client import ScriptFileClient
+from paceline.protocol.hosts.saved_files import Writer
 from paceline.system.file_clock import read_file_clock_ns
 
 T = TypeVar("T")
 
 
 class WorkerFiles(file_sharing.FileSharing):
-    """Any thread may call the methods, also in a forked process. Paths are absolute. ``is_main()``: True while this
-    process is worker 0. Methods raise HostError."""
+    """Any thread may call the methods, also in a forked process. Paths are absolute. ``get_rank()``: 0 while this
+    process is the main worker; None if it is no worker, and so publishes no files. Methods raise HostError."""
 
-    def __init__(self, client: ScriptFileClient, host_name: str, is_main: Callable[[], bool]) -> None:
+    def __init__(self, client: ScriptFileClient, host_name: str, get_rank: Callable[[], int | None]) -> None:
         run_start_ns = read_file_clock_ns() - client.source.run_age_ns
-        self._client = client
-        self._is_main = is_main
+        self.client = client
+        self._get_rank = get_rank
         self._has_stepped = False
         self._pid = os.getpid()
         self._thread_state = threading.local()
         self._copies = LocalCopies(f"{find_writable_cache()}/{client.source.copy_name}", run_start_ns)
         self.host_name = host_name or socket.gethostname()
-        self.resolver = PathResolver(client, self._copies, self.host_name)
-        self._publisher = SavePublisher(client, self._copies, run_start_ns)
-        atexit.register(self._publisher.wait_until_served)
+        self._background = BackgroundFetcher(self.call_locked)
+        self.resolver = PathResolver(client, self._copies, self.host_name, self._background)
+        host = "" if client.is_on_source else self.host_name
+        self.publisher = SavePublisher(client, self._copies, run_start_ns, lambda: Writer(get_rank() or 0, host))
+        self._exit_stack = ExitStack()
+
+    def start(self) -> None:
+        """Copies the files that must be here before the script starts."""
+        if not self.client.is_on_source:
+            self._exit_stack.enter_context(self._copies.in_use())
+        self.call_locked(self.resolver.prefetch, None)
+
+    def finish(self) -> None:
+        """Gives the coordinator the files that the script has written. Call it when the script has ended."""
+        if os.getpid() != self._pid:
+            return
+        self._background.stop()
+        with suppress(HostError):
+            self.call_locked(self.publisher.finish if self._is_worker else lambda: None, None)
+        self.call_locked(self._exit_stack.close, None)
+
+    @property
+    def _is_worker(self) -> bool:
+        return self._get_rank() is not None
 
     @property
     def is_busy(self) -> bool:
@@ -59,10 +81,10 @@ class WorkerFiles(file_sharing.FileSharing):
             return default
         self._thread_state.is_busy = True
         try:
-            with self._client.lock:
+            with self.client.lock:
                 return function()
         except HostError:
-            if self._client.has_run_ended:
+            if self.client.has_run_ended:
                 return default
             raise
         finally:
@@ -70,6 +92,10 @@ class WorkerFiles(file_sharing.FileSharing):
 
     def resolve(self, path: str, access: Access) -> ResolvedPath:
         return self.call_locked(lambda: self.resolver.resolve(path, access), ResolvedPath(path))
+
+    def link(self, path: str) -> str:
+        """Makes a fetched file readable at its own path, if it may. Returns where the file is."""
+        return self.call_locked(lambda: self._copies.link(path), path)
 
     def list_remote_entries(self, path: str) -> dict[str, bool]:
         return self.call_locked(lambda: self.resolver.list_remote_entries(path), {})
@@ -81,31 +107,37 @@ class WorkerFiles(file_sharing.FileSharing):
             self.fetch(path / entry)
         return path if location == absolute else Path(location)
 
+    def locate(self, path: str) -> str:
+        return self.resolver.location_by_path.get(path, path)
+
+    def is_saved(self, path: str) -> bool:
+        return self.resolver.find_saved_name(path) is not None
+
     def record_write(self, path: str, *, is_append: bool = False) -> None:
         self._provide_parent(path)
-        if self._is_main():
-            self._publisher.record_write(path, is_append=is_append)
+        if self._is_worker:
+            self.publisher.record_write(path, is_append=is_append)
 
     def record_save(self, path: Path) -> None:
         self._provide_parent(os.path.abspath(path))
-        if self._is_main():
-            self._publisher.record_save(os.path.abspath(path))
+        if self._is_worker:
+            self.publisher.record_save(os.path.abspath(path))
 
     def record_new_directory(self, path: str) -> None:
         self._provide_parent(path)
         self.call_locked(lambda: self.resolver.record_new_directory(path), None)
-        if self._is_main():
-            self._publisher.record_directory(path)
+        if self._is_worker:
+            self.publisher.record_directory(path)
 
     def record_removal(self, path: str) -> None:
         """Call this before the script deletes or renames ``path``."""
         self.resolver.record_removal(path)
-        if self._is_main():
-            self._publisher.record_removal(path)
+        if self._is_worker:
+            self.publisher.record_removal(path)
 
     def record_subprocess(self) -> None:
-        if self._is_main():
-            self._publisher.record_subprocess()
+        if self._get_rank() == 0:
+            self.publisher.record_subprocess()
 
     def before_step(self) -> None:
         self._has_stepped = True
@@ -114,22 +146,22 @@ class WorkerFiles(file_sharing.FileSharing):
 
     @contextmanager
     def around_collective(self) -> Iterator[None]:
-        if self._is_main():
+        if self._get_rank() == 0:
             with suppress(HostError):
-                self.call_locked(self._publisher.publish_unseen_changes, None)
+                self.call_locked(self.publisher.publish_unseen_changes, None)
         self.publish()
         yield
-        self._client.invalidate()
+        self.client.invalidate()
         self.resolver.record_collective()
         # During training, a round trip after each collective call would be too slow.
-        if self._client.has_news or not self._has_stepped:
-            self._client.has_news = False
+        if self.client.has_news or not self._has_stepped:
+            self.client.has_news = False
             self.call_locked(self.resolver.update_native_copies, None)
 
     def publish(self) -> None:
-        if self._is_main() and os.getpid() == self._pid:
+        if self._is_worker and os.getpid() == self._pid:
             with suppress(HostError):  # the worker's next call reports a lost coordinator
-                self.call_locked(self._publisher.publish, None)
+                self.call_locked(self.publisher.publish, None)
 
     def _provide_parent(self, path: str) -> None:
         if not os.path.isdir(directory := os.path.dirname(path)):

@@ -16,6 +16,7 @@ from pathlib import Path
 from queue import Empty
 from typing import Any
 
+from paceline.core.checkpoint.checkpoint_schedule import copy_interval_s
 from paceline.core.checkpoint.host_parts import claim_directory, hash_in_name, last_state_name
 from paceline.core.checkpoint.part_files import (
     OWN_PARTS_KEY,
@@ -36,6 +37,7 @@ from paceline.network.files.file_server import FileServer, OpenContent
 from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts.remote_messages import PartChunk, PartOffered
 from paceline.system.file_clock import read_file_clock_ns
+from paceline.system.host_limits import usable_cores
 
 MIN_PART_BYTES = 1 << 16  # a smaller state travels with the checkpoint
 _MIN_CHUNK_BYTES = 1 << 12
@@ -66,6 +68,8 @@ class WorkerParts:
         # The launcher may not have written the last two checkpoints yet, so their parts stay.
         self._save_times_ns = deque([read_file_clock_ns(self.directory)], maxlen=2)
         self._has_cached_period_start = False
+        self._start_s = time.monotonic()
+        self._num_cores = usable_cores()
         self._wanted_name = ""
         self._upload_lock = threading.Lock()
         self._uploader: threading.Thread | None = None
@@ -158,11 +162,20 @@ class WorkerParts:
     def upload_in_background(self, name: str) -> None:
         """Begins to upload a part, unless an upload is under way. Ends the upload of any other part."""
         self._wanted_name = name
-        if name and (self._uploader is None or not self._uploader.is_alive()):
+        if name and (self._uploader is None or not self._uploader.is_alive()) and self._is_upload_due(name):
             send = partial(self._send_in_chunks, may_send=partial(self._wait_for_turn, name), timeout_s=math.inf)
             upload = partial(self._upload, name, send)
             self._uploader = threading.Thread(target=upload, name="paceline-parts", daemon=True)
             self._uploader.start()
+
+    def _is_upload_due(self, name: str) -> bool:
+        """The first upload of an automatic checkpoint waits, so that a short run does not pay for it. Other starters
+        than SSH may resume on other hosts, and a store needs the parts too."""
+        if self._job.saves_by_itself and self._job.engine == "ssh" and not self._job.copy_to:
+            with suppress(OSError):
+                interval_s = copy_interval_s((self.directory / name).stat().st_size, self._num_cores)
+                return time.monotonic() >= self._start_s + interval_s
+        return True
 
     def upload_now(self, names: Sequence[str], timeout_s: float) -> None:
         """Gives up as soon as it is clear that a part would take longer than ``timeout_s``."""

@@ -1,24 +1,41 @@
-"""Decides which of the first machine's files other machines may get, and when. All paths are absolute."""
+"""Decides which of the first machine's files other machines may get, and when. All paths are absolute.
+
+``FilePlan.decide_copy_time`` decides this for ``--dry-run``, ``paceline invite``, the first copy and the file
+server. It needs a file's real path, so other machines use the plan's other methods to decide what they ask for.
+"""
 
 from __future__ import annotations
 
 import fnmatch
 import re
-from collections.abc import Iterator, Mapping
-from enum import Enum
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from enum import Enum, auto
 from functools import cache
 
 import msgspec
 
+from paceline.errors import format_names
+
 # Workers see every usual reader of these formats, so such a file need not travel before it is opened.
 WEIGHT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors")
+TOKENIZER_SUFFIXES = (".model", "tokenizer.json")
 # C libraries open files of these formats directly, bypassing the hooks on ``open``.
 NATIVE_SUFFIXES = (
     *(".h5", ".hdf5", ".parquet", ".arrow", ".feather", ".mdb"),
-    *(".jpg", ".jpeg", ".JPEG", ".wav", ".flac", ".mp3", ".model", "tokenizer.json"),
+    *(".jpg", ".jpeg", ".JPEG", ".wav", ".flac", ".mp3", *TOKENIZER_SUFFIXES),
 )
 CACHE_ROOTS = ("hub", "datasets", "torch")
 _UNSERVED_NAMES = frozenset({".git", "__pycache__"})
+# Hugging Face's files (huggingface_hub 2.9). They count in any directory, since a script may set HF_HOME itself.
+_TOKEN_SUFFIXES = ("/token", "/stored_tokens")
+_MAX_UNMERGED_ENTRIES = 20  # of one directory
+
+
+class CopyTime(Enum):
+    NEVER = auto()
+    WHEN_READ = auto()
+    BEFORE_START = auto()
 
 
 class PathRole(Enum):
@@ -46,6 +63,8 @@ class FilePlan(msgspec.Struct, frozen=True):
 
     ``roots``: its directories that are elsewhere on other machines, such as "work" and "home". ``directories``: those
     whose files are served though the script does not name them, except hidden ones. ``excluded``: shell patterns.
+    ``source_paths``: the modules and small files that travel with the script. ``listed_paths``: the real paths that
+    the user is shown, each with True if the hidden files below it travel too.
     """
 
     roots: dict[str, str]
@@ -53,6 +72,31 @@ class FilePlan(msgspec.Struct, frozen=True):
     directories: tuple[str, ...]
     excluded: tuple[str, ...] = ()
     has_shared_data: bool = True  # False with --data own
+    source_paths: frozenset[str] = frozenset()
+    listed_paths: dict[str, bool] = {}
+
+    def decide_copy_time(self, path: str, real_path: str, *, is_directory: bool = False) -> CopyTime:
+        """Returns when other machines get the file. ``real_path`` is ``path`` with all symbolic links resolved."""
+        if self.is_withheld(path, real_path, is_directory=is_directory) or not self.is_listed(real_path):
+            return CopyTime.NEVER
+        if path in self.source_paths or self.is_prefetched(path):
+            return CopyTime.BEFORE_START
+        return CopyTime.WHEN_READ if self.serves_input(path) else CopyTime.NEVER
+
+    def is_withheld(self, path: str, real_path: str, *, is_directory: bool = False) -> bool:
+        """True if the path is never copied: it is excluded, or is one of Hugging Face's token files."""
+        has_token_name = any(
+            each.endswith(_TOKEN_SUFFIXES) and self.role_by_path.get(each) is not PathRole.INCLUDED
+            for each in (path, real_path)
+        )
+        return self.is_excluded(path) or matches_any(real_path, self.excluded) or (has_token_name and not is_directory)
+
+    def is_listed(self, real_path: str) -> bool:
+        return any(
+            self.listed_paths[each] or not is_hidden_below(real_path, each)
+            for each in iter_path_and_parents(real_path)
+            if each in self.listed_paths
+        )
 
     def find_role(self, path: str) -> PathRole | None:
         """Returns INCLUDED if --include-files covers ``path``; else its own role, or that of its nearest parent."""
@@ -60,9 +104,7 @@ class FilePlan(msgspec.Struct, frozen=True):
         return PathRole.INCLUDED if PathRole.INCLUDED in roles else next(iter(roles), None)
 
     def is_excluded(self, path: str) -> bool:
-        return not _UNSERVED_NAMES.isdisjoint(path.split("/")) or bool(
-            _compile_patterns(self.excluded).match(f"{path}/")
-        )
+        return not _UNSERVED_NAMES.isdisjoint(path.split("/")) or matches_any(path, self.excluded)
 
     def serves_input(self, path: str) -> bool:
         is_planned = self.find_role(path) is not None or any(
@@ -72,7 +114,7 @@ class FilePlan(msgspec.Struct, frozen=True):
         return is_planned and not self.is_excluded(path)
 
     def serves_saved_file(self, path: str) -> bool:
-        """True if other machines may get ``path`` once worker 0 has saved it."""
+        """True if other machines may get ``path`` once a worker has saved it."""
         return (self.has_shared_data or self.find_role(path) is PathRole.INCLUDED) and not self.is_excluded(path)
 
     def is_prefetched(self, path: str) -> bool:
@@ -88,7 +130,18 @@ class FilePlan(msgspec.Struct, frozen=True):
         """Returns the name of the cache's root that contains ``path``, or ""."""
         return next((name for name in CACHE_ROOTS if is_within(path, self.roots[name])), "")
 
-    def summarize_path(self, path: str) -> str:
+    def is_hidden(self, path: str) -> bool:
+        """True if the way from the working directory to ``path`` has a hidden name. A cache's files are not hidden."""
+        nearest = next((each for each in iter_path_and_parents(path) if is_within(self.roots["work"], each)), "/")
+        return is_hidden_below(path, nearest) and not self.find_cache(path)
+
+    def summarize_paths(self, paths: Iterable[str]) -> tuple[str, set[str]]:
+        """Returns a list for the user, which never cuts off a hidden or outside path, and the names in it."""
+        names = set(map(self._display_name, paths))
+        flagged = sorted(name for name in names if name.endswith(")"))
+        return format_names([*flagged, *sorted(names)], max_names=len(flagged) + 8), names
+
+    def _display_name(self, path: str) -> str:
         """Returns the name under which the user is told of a copied file. The files of one directory or cached model
         have the same name, unless they are hidden."""
         if cache := self.find_cache(path):
@@ -113,6 +166,22 @@ def translate_path(path: str, roots: Mapping[str, str], other_roots: Mapping[str
     return [*dict.fromkeys([*(other_roots[name].rstrip("/") + rest or "/" for name in nearest), path])]
 
 
+def merge_into_directories(paths: Iterable[str], kept_apart: Collection[str]) -> set[str]:
+    """Replaces paths by a directory that has many entries with such paths. Never returns a directory that contains one
+    of ``kept_apart``."""
+    paths = set(paths)
+    entries_by_directory = defaultdict[str, set[str]](set)
+    for path in paths:
+        for each in iter_path_and_parents(path):
+            entries_by_directory[each.rpartition("/")[0]].add(each)
+    merged = {
+        directory
+        for directory, entries in entries_by_directory.items()
+        if len(entries) > _MAX_UNMERGED_ENTRIES and not any(is_within(each, directory) for each in kept_apart)
+    }
+    return {min(merged.intersection(iter_path_and_parents(path)), default=path) for path in paths}
+
+
 def iter_path_and_parents(path: str) -> Iterator[str]:
     while path:
         yield path
@@ -132,7 +201,11 @@ def is_normalized(path: str) -> bool:
     return path.startswith("/") and "\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")[1:])
 
 
+def matches_any(path: str, patterns: tuple[str, ...]) -> bool:
+    """True if the path, or a directory above it, equals or matches one of the shell patterns."""
+    return _compile_patterns(patterns).match(f"{path}/") is not None
+
+
 @cache
 def _compile_patterns(patterns: tuple[str, ...]) -> re.Pattern[str]:
-    """Matches the paths below those that equal or match a shell pattern."""
     return re.compile("|".join(f"{re.escape(each)}/|{fnmatch.translate(f'{each}/*')}" for each in patterns) or "(?!)")

@@ -18,19 +18,18 @@ class LocalRank(NamedTuple):
     local_rank: int
 
 
-def list_local_ranks(table: MemberTable) -> list[LocalRank]:
+def list_local_ranks(table: MemberTable, *, is_open: bool) -> list[LocalRank]:
     """Returns the place of each rank. A rank that moves in or out is the last of its machine, so the others keep their
     local ranks."""
     places = []
     for rank, member in table.member_by_rank.items():
-        node, local_rank = divmod(member.ranks.index(rank), _count_slots(member, table))
+        node, local_rank = divmod(member.ranks.index(rank), _count_slots(member, is_open=is_open))
         places.append(LocalRank(f"{member.machine.host_id if member.machine else member.name}/{node}", local_rank))
     return places
 
 
-def _count_slots(member: Member, table: MemberTable) -> int:
-    """Until a machine is invited, the user's numbers count as under torchrun: a script may not use the GPUs at all."""
+def _count_slots(member: Member, *, is_open: bool) -> int:
+    """With only ``--hosts``, the user's numbers count as under torchrun: a script may not use the GPUs at all."""
     slots = max(len(member.ranks) if member.invitation_id else member.num_workers, 1)
-    has_invited_members = any(each.invitation_id for each in table.members)
-    gpus = member.machine.gpus if member.machine and has_invited_members else 0
+    gpus = member.machine.gpus if member.machine and is_open else 0
     return min(slots, gpus or slots)

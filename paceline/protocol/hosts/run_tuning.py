@@ -196,17 +196,19 @@ def _list_tunings(limits: TuningLimits, codec: str) -> list[tuple[float, Tuning]
 
 def _with_estimates(run: RunMeasurement) -> RunMeasurement:
     """Assumes the best of a machine that has yet to train: fast steps, and that its download has shared a link with
-    all other machines. Returns no machine if none has trained. Steps are those with the script's batch size."""
+    all other machines. Ignores all link speeds while several machines have yet to train. Returns no machine if none
+    has trained. Steps are those with the script's batch size."""
     run = replace(run, machines=[with_script_batch_size(machine, run) for machine in run.machines])
     step_times_s = [machine.step_s for machine in run.machines if machine.step_s]
 
     def estimate(machine: MachineStatus) -> MachineStatus:
-        guess = msgspec.structs.replace(machine, step_s=min(step_times_s))
-        if len(run.machines) > len(step_times_s) + 1:  # TCP may give one of several downloads a fiftieth of a link
+        guess = msgspec.structs.replace(machine, step_s=machine.step_s or min(step_times_s))
+        # Several joining machines share the sender's link unevenly, so no measured speed is reliable.
+        if len(run.machines) > len(step_times_s) + 1:
             return msgspec.structs.replace(guess, send_bytes_per_s=None, receive_bytes_per_s=None)
-        return _scale_link(guess, len(run.machines))
+        return guess if machine.step_s else _scale_link(guess, len(run.machines))
 
-    return replace(run, machines=[each if each.step_s else estimate(each) for each in run.machines if step_times_s])
+    return replace(run, machines=[estimate(each) for each in run.machines if step_times_s])
 
 
 def with_script_batch_size(machine: MachineStatus, run: RunMeasurement) -> MachineStatus:

@@ -64,7 +64,7 @@ class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
         return dataclasses.replace(job, hosts=hosts, workers=num_workers, max_workers=job.worker_limit)
 
     def for_other_machine(self, member: Member) -> AgentConfig:
-        snapshot = self.file_snapshot.without(self.private_paths)
+        snapshot = self.file_snapshot.without(self.private_paths).for_remote_hosts(decode_job(self.encoded_job))
         return replace(self, member=member, listen_host="", file_snapshot=snapshot, private_paths=())
 
     def save(self) -> None:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.machine_directories import find_writable_cache, list_cache_directories
 from paceline.errors import HostError, PacelineError
+from paceline.hosts.files.local_copies import LocalCopies
 from paceline.protocol.hosts.file_plan import is_within
 from paceline.protocol.hosts.member_table import FIRST_HOST, MachineReport
 from paceline.run_lock import agent_directory, lock_run_directory
@@ -57,6 +58,9 @@ def main(
             config.agent_directory.mkdir(parents=True, exist_ok=True)
             exit_stack.enter_context(lock_run_directory(config.agent_directory))
             record_session(config.agent_directory, config.session_id)
+            if config.member.id != FIRST_HOST:  # the fetched files must outlast the workers, for a failover
+                copies = LocalCopies(os.path.join(find_writable_cache(), config.project.copy_name), 0)
+                exit_stack.enter_context(copies.in_use())
             channel = AgentCoordinatorChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None
             agent = Agent(config, channel)
             exit_stack.enter_context(open_service(agent))

@@ -43,6 +43,7 @@ from paceline.starters.task_factory import TaskFactory
 # time limit for a worker's first connection; a slow machine needs a minute to import torch
 _FIRST_CONNECT_TIMEOUT_S = 180.0
 _HOST_LOSS_WAIT_S = 4.0  # after a server or stage is lost, how long to wait for news that its whole machine is lost
+_PROXY_REPORT_WAIT_S = 0.1
 _UNREACHABLE_RETRY_DELAY_S = 600.0  # pause before retrying a worker that could not connect, as behind a firewall
 
 
@@ -91,7 +92,7 @@ class AgentStarter:
             self._cluster,
             starting_ranks,
             lambda rank: self._forget(ProcessId("worker", rank)),
-            lambda rank: self.start(ProcessId("worker", rank)),
+            self._start_moved_rank,
         )
         self._tuner = RunTuner(job, table.min_workers, self._restart_with)
         self._move_gate = MoveGate(job, self._cluster, self._ranks, self._tuner, self._prepare_machine)
@@ -220,6 +221,10 @@ class AgentStarter:
         self._forget(process)
         self._due_time_s_by_process[process] = 0.0
 
+    def _start_moved_rank(self, rank: int) -> None:
+        """Waits for the next poll. The new proxy's report may be unread, and would start a second process."""
+        self._due_time_s_by_process[ProcessId("worker", rank)] = time.monotonic() + _PROXY_REPORT_WAIT_S
+
     def stop(self, process: ProcessId) -> None:
         self._forget(process)
         if process.role == "worker":
@@ -304,7 +309,9 @@ class AgentStarter:
         machine = _machine_of(member)
         # Rank 0 never runs on an invited machine, so the agent ends no worker for this process.
         task = self._tasks.make_task(ProcessId("worker", 0), Script(Path(machine.script), machine.args), 1)
-        task = msgspec.structs.replace(task, host_name=member.name, is_preparation=True)
+        job = self._job
+        can_run_alone = not (job.script_kind == "spawn" or job.uses_torch_groups or job.script_environment)
+        task = msgspec.structs.replace(task, host_name=member.name, is_preparation=True, should_run_setup=can_run_alone)
         self._cluster.send(StartWorker(member.id, attempt := next(self._attempts), task))
         return attempt
 
@@ -329,7 +336,7 @@ class AgentStarter:
     def _adapt_task_to_ddp_script(self, task: RemoteProcessTask) -> RemoteProcessTask:
         """No worker of a torchrun script saves the last step in a takeover, since the standby machine lacks the newest
         data that the ranks would need for their replay."""
-        places = list_local_ranks(self._cluster.table)
+        places = list_local_ranks(self._cluster.table, is_open=self._job.open)
         return msgspec.structs.replace(
             task,
             local_rank=places[task.rank].local_rank,

@@ -161,7 +161,11 @@ class ClusterMonitor:
         elif member.is_connected and member.state is MemberState.JOINING and not (before and before.is_connected):
             outlook = ", and starts the script while the others train"
             if self.table.has_fixed_ranks:  # the others wait for a rank that moves there, which gets a line of its own
-                outlook = "" if self.table.is_admitted(member) else ", and loads PyTorch before a rank moves there"
+                outlook = (
+                    ""
+                    if self.table.is_admitted(member)
+                    else ", and loads the model and the data before a rank moves there"
+                )
             launcher.notify_user(f"{member.name} has connected{outlook}")
         elif member.is_lost and not (before and before.is_lost):
             self.restart_failure_reason = "its machine does not answer"

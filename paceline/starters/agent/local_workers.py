@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -39,7 +40,8 @@ class LocalWorkers:
         self._keeps_last_average = job.pace.averages_parameters and not job.is_ddp_script
         modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
         self.forkserver = AgentForkserver(modules, config.hash_seed, _choose_early_imports(config, job))
-        self.processes = ProcessTracker(on_exit)
+        self._on_exit = on_exit
+        self.processes = ProcessTracker(self._report_exit)
         self.starter = WorkerStarter(self.forkserver)
         self.standby_worker = StandbyWorkerHandle(config.agent_directory, self.starter)
         self.has_last_average = False  # True while a worker could write a checkpoint from its memory
@@ -55,10 +57,17 @@ class LocalWorkers:
         task = replace(task, transfer_file=self._transfer_file, is_invited=self._is_invited)
         self.has_last_average |= task.is_standby and self._keeps_last_average
         if task.is_preparation:
-            self.processes.add(task.process_index, request.attempt, self.forkserver.fork(_PREPARATION_MODULE, task))
+            if task.process_index not in self.processes:  # the coordinator repeats its request
+                self.processes.add(task.process_index, request.attempt, self.forkserver.fork(_PREPARATION_MODULE, task))
             return
         process = self.standby_worker.start(task) if task.is_standby else self.starter.start(task)
         self.processes.add(task.process_index, request.attempt, process)
+
+    def _report_exit(self, exited: WorkerExited) -> None:
+        if self._transfer_file:
+            with suppress(OSError):
+                os.unlink(self._transfer_file)  # its last figures would be shown as a transfer that has stalled
+        self._on_exit(exited)
 
     def save_optimizers(self) -> None:
         """Lets the workers that follow a failover continue with this machine's optimizers."""

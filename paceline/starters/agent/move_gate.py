@@ -20,7 +20,7 @@ from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.run_tuner import RunTuner
 
-# A request may get lost with a link. A repeated one continues the copy of the files where it has ended.
+# A request may get lost with a link. The agent ignores a repeated one while it still prepares.
 _PREPARATION_TIMEOUT_S = 180.0
 
 

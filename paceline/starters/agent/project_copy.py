@@ -12,7 +12,8 @@ from pathlib import Path
 import msgspec
 
 from paceline.core.process.machine_directories import copy_name
-from paceline.protocol.hosts.file_plan import FilePlan, PathRole, is_within
+from paceline.hosts.files.file_listing import decide_copy_time
+from paceline.protocol.hosts.file_plan import CopyTime, FilePlan, PathRole, is_within
 from paceline.starters.copies.cached_copy import CachedCopy, atomic_replace, short_hash
 
 
@@ -37,6 +38,8 @@ class Project(msgspec.Struct, frozen=True):
 def describe_project(source_files: Sequence[str], args: Sequence[str], plan: FilePlan) -> Project:
     sources = {}
     for path in map(os.path.abspath, source_files):
+        if decide_copy_time(plan, path) is not CopyTime.BEFORE_START:
+            continue
         with suppress(FileNotFoundError, PermissionError):  # the script cannot read it on this machine either
             status = os.stat(path)
             sources[path] = SourceFile(Path(path).read_bytes(), status.st_mode, status.st_mtime_ns)

@@ -20,6 +20,8 @@ from pathlib import Path
 import msgspec
 
 from paceline.core.variables.variable_files import VARIABLES_DIRECTORY
+from paceline.hosts.files.file_listing import is_python_environment
+from paceline.hosts.files.result_collector import MODULE_SUFFIXES
 from paceline.network.files.file_channel import FileChannel
 from paceline.network.files.file_fetching import fetch_bytes, fetch_files
 from paceline.network.files.file_protocol import FileEntry, decode_listing, encode_listing
@@ -38,8 +40,6 @@ _FILES_PER_HEARTBEAT = 1000
 # Entries of a run's directory, other than the replicated files, that belong to paceline.
 _RESERVED_NAMES = {AGENTS_DIRECTORY, VARIABLES_DIRECTORY, FETCHED_DIRECTORY, LOCK_FILE, RUN_ID_FILE}
 _RESERVED_NAMES |= {"checkpoints", "control", "made-folders", "plots/loss.png"}
-# Fetched files with these suffixes stay in ``fetched``, since they could shadow a package that the next run imports.
-_MODULE_SUFFIXES = (".py", ".pyc", ".so")
 
 Roots = dict[str, Path]  # "work": the working directory; "run": the run's directory
 
@@ -78,8 +78,7 @@ def _walk(top: Path) -> Iterator[str]:
     """Yields the files under ``top``, skipping hidden directories, Python environments and runs. Follows links."""
     visited = {str(parent) for parent in top.resolve().parents}
     for directory, subdirectories, names in os.walk(top, followlinks=True):
-        is_environment = "pyvenv.cfg" in names or "conda-meta" in subdirectories
-        is_excluded = directory != str(top) and (is_environment or _is_run_directory(directory))
+        is_excluded = directory != str(top) and (is_python_environment(directory) or _is_run_directory(directory))
         if is_excluded or (real_path := os.path.realpath(directory)) in visited:
             subdirectories.clear()
             continue
@@ -160,7 +159,7 @@ def _may_create(target: Path, name: str) -> bool:
     """False if the file exists or is a module, or if its path leads through a link or into a run's directory."""
     root = target.parents[name.count("/")]
     directories = target.parents[: name.count("/")]
-    if os.path.lexists(target) or target.suffix in _MODULE_SUFFIXES or not root.is_dir():
+    if os.path.lexists(target) or target.suffix in MODULE_SUFFIXES or not root.is_dir():
         return False
     return not any(os.path.islink(path) or _is_run_directory(path) for path in directories)
 

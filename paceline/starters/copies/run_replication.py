@@ -18,6 +18,7 @@ from paceline.config import Job
 from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
+from paceline.core.checkpoint.checkpoint_schedule import copy_interval_s
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import HostError, PacelineError, format_warning
 from paceline.network.files.file_protocol import CHUNK_BYTES, encode_refusal
@@ -33,6 +34,7 @@ from paceline.starters.copies.run_listing import (
     RunSelection,
 )
 from paceline.starters.copies.run_transfer import NodeLostError, RunFileChannel, RunTransferLink
+from paceline.system.host_limits import usable_cores
 
 _SEND_INTERVAL_S = 1.0
 # The fractions of time that may be spent on sending checkpoints and on sending script variables. The budgets are
@@ -120,6 +122,8 @@ class ReplicaSender(threading.Thread):
         self._host_name = host_name
         self._has_warned_of_failure = False
         self._yields_link = job.pace.averages_parameters
+        self._saves_cpu_time = self._yields_link and job.saves_by_itself and not is_shared
+        self._last_copy_s = -math.inf  # a resumed run may be far ahead of the standby, so its first copy is due at once
         self._may_postpone = self._yields_link and job.saves_by_itself and not (job.is_ddp_script or job.servers)
         self._lag = CopyLag(directory, f"the standby {host_name}") if job.is_ddp_script and not is_shared else None
         self.transfer_link = RunTransferLink(link)
@@ -144,7 +148,7 @@ class ReplicaSender(threading.Thread):
                 self._send_run_files()
                 if self._is_peer_standby_fn() and self._variables_throttle.is_due:
                     self._send_variables()
-                if self._is_peer_standby_fn() and self._checkpoint_throttle.is_due:
+                if self._is_peer_standby_fn() and self._checkpoint_throttle.is_due and self._is_copy_affordable():
                     self._send_checkpoint_if_new()
                 self._warn_if_copy_lags()
                 self._finish_event.wait(_SEND_INTERVAL_S)
@@ -157,6 +161,15 @@ class ReplicaSender(threading.Thread):
     @property
     def _has_run_ended(self) -> bool:
         return self._finish_event.is_set() and not self.is_failing_over
+
+    def _is_copy_affordable(self) -> bool:
+        """False until the steps since the last copy outweigh the CPU time for one of the newest checkpoint."""
+        if self._saves_cpu_time:
+            with suppress(OSError, PacelineError):
+                newest = CheckpointStore(self._directory).list_checkpoint_paths()[-1:]
+                size_bytes = sum(file.stat().st_size for path in newest for file in path.iterdir())
+                return time.monotonic() >= self._last_copy_s + copy_interval_s(size_bytes, usable_cores())
+        return True
 
     def _warn_if_copy_lags(self) -> None:
         is_due = self._is_peer_standby_fn() and not self._finish_event.is_set()
@@ -200,6 +213,7 @@ class ReplicaSender(threading.Thread):
             except _CopyPostponedError as postponed:
                 self._checkpoint_throttle.postpone(time.monotonic(), postponed.expected_s)
                 return
+            self._last_copy_s = start_s
             if selection.checkpoint_files:
                 self._checkpoint_throttle.record_transfer(start_s, time.monotonic() - idle_s)
             self._standby_parts = parts

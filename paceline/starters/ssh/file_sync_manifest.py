@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
+from paceline.hosts.files.file_listing import is_python_environment
 from paceline.starters.ssh.ssh_hosts import SYSTEM_PYTHON_PREFIXES
 
 _SITE_DIRECTORY_NAMES = ("site-packages", "dist-packages")  # directories in which every file belongs to a package
@@ -101,8 +102,7 @@ def scan_python_environment() -> PythonEnvironment:
     files = FileManifest()
     python = os.path.realpath(getattr(sys, "_base_executable", sys.executable))
     files.add(python)
-    stdlib_directories = {os.path.realpath(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib")}
-    for directory in sorted(stdlib_directories):
+    for directory in sorted(_find_stdlib_directories()):
         for entry in sorted(os.listdir(directory)):
             if entry not in _SITE_DIRECTORY_NAMES and not entry.startswith("config-"):
                 files.add(os.path.join(directory, entry))
@@ -115,24 +115,42 @@ def scan_python_environment() -> PythonEnvironment:
         files.add(libpython[0])
     native_libraries = [file.local_path for file in files if re.search(r"/lib-dynload/|/libpython", file.local_path)]
     min_glibc = _min_glibc_version([python, *native_libraries])
-    packages = []
-    # skips the script's directory, which Python puts first
-    for directory in map(os.path.abspath, sys.path[not sys.flags.safe_path :]):
-        is_installed = os.path.basename(directory) in _SITE_DIRECTORY_NAMES
-        is_standard = any(
-            is_in_directory(os.path.realpath(directory), stdlib_directory) for stdlib_directory in stdlib_directories
-        )
-        if not os.path.isdir(directory) or (is_standard and not is_installed):
-            continue
-        for path in [directory] if is_installed else iter_importable_paths(directory):
+    directories = [*_iter_import_directories()]
+    for directory in directories:
+        for path in [directory] if _is_site_directory(directory) else iter_importable_paths(directory):
             files.add(path)
-        packages.append(relative_path_in_remote_copy(directory))
     for name, directory in _editable_packages():
         files.add(directory, f"{_EDITABLE_DIRECTORY}/{name}")
+    packages = map(relative_path_in_remote_copy, directories)
     libraries = relative_path_in_remote_copy(os.path.dirname(libpython[0])) if libpython is not None else ""
     return PythonEnvironment(
         list(files), relative_path_in_remote_copy(python), [*packages, _EDITABLE_DIRECTORY], libraries, min_glibc
     )
+
+
+def list_source_packages() -> dict[str, list[str]]:
+    """Returns the modules and packages that come from PYTHONPATH or ``pip install -e``, each with its files."""
+    directories = [each for each in _iter_import_directories() if not _is_site_directory(each)]
+    paths = [path for directory in directories for path in iter_importable_paths(directory)]
+    paths += [path for _, path in _editable_packages()]
+    return {path: [name for name, _ in _walk_files(path)] for path in paths}
+
+
+def _iter_import_directories() -> Iterator[str]:
+    """Yields the directories of ``sys.path``, except the standard library's and the script's, which comes first."""
+    stdlib_directories = _find_stdlib_directories()
+    for directory in map(os.path.abspath, sys.path[not sys.flags.safe_path :]):
+        is_standard = any(is_in_directory(os.path.realpath(directory), each) for each in stdlib_directories)
+        if os.path.isdir(directory) and (_is_site_directory(directory) or not is_standard):
+            yield directory
+
+
+def _find_stdlib_directories() -> set[str]:
+    return {os.path.realpath(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib")}
+
+
+def _is_site_directory(directory: str) -> bool:
+    return os.path.basename(directory) in _SITE_DIRECTORY_NAMES
 
 
 def iter_importable_paths(directory: str, depth: int = _MAX_NAMESPACE_DEPTH) -> Iterator[str]:
@@ -149,7 +167,7 @@ def iter_importable_paths(directory: str, depth: int = _MAX_NAMESPACE_DEPTH) -> 
                 continue
             elif os.path.isfile(f"{entry.path}/__init__.py"):
                 yield entry.path
-            elif depth and entry.name.isidentifier() and not _is_virtual_environment(entry.path):
+            elif depth and entry.name.isidentifier() and not is_python_environment(entry.path):
                 yield from iter_importable_paths(entry.path, depth - 1)
 
 
@@ -159,10 +177,6 @@ def _paths_in_dist_record(metadata: Path) -> list[str]:
         names = {row[0].partition("/")[0] for row in csv.reader(record) if row}
         return [str(metadata.parent / name) for name in sorted(names - {"", ".", "..", "__pycache__"})]
     return []
-
-
-def _is_virtual_environment(directory: str) -> bool:
-    return any(os.path.exists(f"{directory}/{name}") for name in ("pyvenv.cfg", "conda-meta"))
 
 
 def imported_third_party_packages(files: Sequence[str]) -> list[str]:

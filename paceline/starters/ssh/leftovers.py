@@ -20,28 +20,51 @@ RUNNING = "running"
 _FLOCK = struct.Struct("hhqqi4x")  # as in run_lock.py
 # The longest expected delay between updating the copied files and starting the run's first process on this machine.
 _START_TIMEOUT_S = 3600.0
+_MAX_ONLY_COPIES = 10
 
 
 def find_leftovers(copy_name: str, run_paths: list[str]) -> list[dict[str, Any]]:
     """Describes what another machine has left here. ``copy_name``: the cache directory with that machine's copied
     files. ``run_paths``: the absolute paths of its runs. Each run is looked for at the same path, among the copied
     files, and in ~/runs."""
-    cache = os.environ.get("XDG_CACHE_HOME", "")
-    cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
-    temporary = os.path.realpath(os.environ.get("TMPDIR") or "/tmp")
-    caches = os.path.join(cache, "paceline"), os.path.join(temporary, f".paceline-{os.getuid()}")
     runs = {
         candidate: path
         for path in run_paths
         for candidate in (path, os.path.join(os.path.expanduser("~/runs"), os.path.basename(path)))
         if os.path.isdir(os.path.join(candidate, "hands"))
     }
-    found = [inspect_directory(path, run) for path, run in runs.items()]
-    for copy in (os.path.join(each, copy_name) for each in caches):  # as in machine_directories.py
-        is_copy = any(os.path.isdir(os.path.join(copy, name)) for name in ("lists", "placed", "runs"))
-        if is_copy and (copy.startswith(caches[0]) or os.lstat(caches[1]).st_uid == os.getuid()):
-            found.append(inspect_directory(copy))
+    copies = find_copies(glob.escape(copy_name))
+    return add_only_copies([inspect_directory(path, run) for path, run in runs.items()] + copies)
+
+
+def find_copies(name_pattern: str) -> list[dict[str, Any]]:
+    """Describes the cache directories in which this machine keeps the files of others."""
+    return [inspect_directory(copy) for copy in _list_project_copies(name_pattern)]
+
+
+def add_only_copies(found: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Adds to each description some files in it that a script has written, and that no other machine has."""
+    paths = []
+    for copy in _list_project_copies("*@*"):
+        for mark in glob.glob(glob.escape(copy) + "/written/*"):  # as in local_copies.py
+            with suppress(OSError), open(mark, "rb") as file:
+                paths.append(os.fsdecode(file.read()))
+    paths = sorted(filter(os.path.isfile, paths))
+    for each in found:
+        own = [path for path in paths if path.startswith(os.path.realpath(each["path"]) + "/")][:_MAX_ONLY_COPIES]
+        each["only_copies"] = [os.fsencode(path).decode(errors="replace") for path in own]
     return found
+
+
+def _list_project_copies(name_pattern: str) -> list[str]:
+    cache = os.environ.get("XDG_CACHE_HOME", "")  # as in machine_directories.py
+    cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
+    fallback = os.path.join(os.path.realpath(os.environ.get("TMPDIR") or "/tmp"), f".paceline-{os.getuid()}")
+    caches = [os.path.join(cache, "paceline")]
+    if os.path.lexists(fallback) and os.lstat(fallback).st_uid == os.getuid():
+        caches.append(fallback)
+    copies = [copy for each in caches for copy in sorted(glob.glob(os.path.join(glob.escape(each), name_pattern)))]
+    return [copy for copy in copies if any(os.path.isdir(f"{copy}/{name}") for name in ("lists", "placed", "runs"))]
 
 
 def inspect_directory(path: str, run: str = "") -> dict[str, Any]:
@@ -68,7 +91,7 @@ def inspect_directory(path: str, run: str = "") -> dict[str, Any]:
         why_kept = "not readable"
     if not (run or is_link) and _may_be_starting(path, locks):
         why_kept = "a run may be starting"
-    if _has_process(path):
+    if _has_process(path) or (not (run or is_link) and _is_in_use(path)):
         why_kept = "a process uses it"
     try:
         running = [lock for lock in locks if _is_locked(lock)]
@@ -96,10 +119,22 @@ def delete_directories(runs_by_path: dict[str, str]) -> dict[str, str]:
             if reason:
                 reasons[path] = reason
             else:
+                _remove_links(path)
                 _delete_locked(path)
         except OSError as error:
             reasons[path] = str(error)
     return reasons
+
+
+def _remove_links(copy: str) -> None:
+    """Removes the links into a copy that a killed run has left, and the directories that were made for them."""
+    with suppress(OSError), open(copy + "/placed/temporary", "rb") as file:  # as in cleanup_list.py
+        for path in map(os.fsdecode, reversed(file.read().split(b"\0")[:-1])):
+            with suppress(OSError):
+                if os.path.islink(path) and os.readlink(path).startswith(copy + "/"):
+                    os.unlink(path)
+                else:
+                    os.rmdir(path)
 
 
 def _delete_locked(path: str) -> None:
@@ -123,6 +158,12 @@ def _is_locked(path: str) -> bool:
     with open(path, "rb") as file:
         lock = fcntl.fcntl(file, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
     return bool(_FLOCK.unpack(lock)[0] != fcntl.F_UNLCK)
+
+
+def _is_in_use(copy: str) -> bool:
+    with suppress(OSError):
+        return _is_locked(copy + "/placed/in-use")  # as in cleanup_list.py
+    return False
 
 
 def _may_be_starting(copy: str, locks: list[str]) -> bool:

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from os.path import relpath
 
 import msgspec
@@ -29,7 +30,7 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.process.process_config import encode_job
 from paceline.errors import HostError, Interrupted, PacelineError, format_warning
 from paceline.events import Record, Summary
-from paceline.hosts.files.file_planner import plan_files, withhold_private_files
+from paceline.hosts.files.file_planner import is_withheld_by_job, plan_files, withhold_private_files
 from paceline.network.job_key import KEY_BYTES
 from paceline.network.port_acceptor import listen_when_free
 from paceline.network.shared_port import split_host_and_port, use_shared_port
@@ -110,7 +111,8 @@ class SshClusterRunner:
         """Copies this Python to each host that needs it. ``address``: for each host to try. Raises ConfigError,
         HostError."""
         ssh_hosts.check_hosts_fit_layout(self._job, self._local_host_names)
-        requirements = HostRequirements(imported_third_party_packages(self._source_files), *address)
+        packages = imported_third_party_packages(self._source_files)
+        requirements = HostRequirements(packages, *address, partial(is_withheld_by_job, self._job))
         pythons = probe_and_sync_hosts([host for host in self._other_hosts if host not in skipped], requirements, log)
         for host, python in pythons.items():
             if python.report.kills_at_logout and self._job.standby != "none":
@@ -268,7 +270,7 @@ class SshClusterRunner:
     def _build_agent_config(self, program: Script, argv: Sequence[str]) -> AgentConfig:
         job = self._limit_workers(self._job)
         snapshot = self._file_snapshot
-        plan = plan_files(job, snapshot)
+        plan = plan_files(job, snapshot, self._source_files)
         if job.begin_with is not None:  # a relative path also works in a host's copy of the working directory
             job = replace(job, begin_with=relpath(job.begin_with))
         self._run_directory = self._run_directory or create_run_directory(job)

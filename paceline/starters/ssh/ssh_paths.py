@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -39,11 +39,12 @@ class HostPython:
 @dataclass(frozen=True)
 class HostRequirements:
     """``packages``: those that the script imports. ``launcher_address``, ``launcher_port``: where a host must be able
-    to connect to this machine."""
+    to connect to this machine. ``is_withheld(path)``: True for a file that a host must not get."""
 
     packages: Sequence[str]
     launcher_address: str = ""
     launcher_port: int = 0
+    is_withheld: Callable[[str], bool] = lambda path: False
 
     @property
     def host_report_call_args(self) -> tuple[str, str, int, list[str]]:
@@ -66,7 +67,9 @@ def probe_and_sync_hosts(
             else:
                 pythons[host] = HostPython(report)
         if lacking := [host for host in hosts if host not in pythons]:
-            syncer = FileSyncer(scan_python_environment(), progress)
+            environment = scan_python_environment()  # with PYTHONPATH, it has the project's modules
+            files = [file for file in environment.files if not requirements.is_withheld(file.local_path)]
+            syncer = FileSyncer(replace(environment, files=files), progress)
             try:
                 copies = list(threads.map(lambda host: _copy_python(host, syncer, requirements), lacking))
             except BaseException:

@@ -52,6 +52,17 @@ def test_remote_workers_match_local_bitwise(
 
 
 @pytest.mark.slow
+def test_frozen_integer_parameter_does_not_change_choice_of_kernel() -> None:
+    """Keras keeps its seeds in such parameters, and bitsandbytes its weights. A proxy's optimizer lacks them."""
+
+    def train_with_seed(run: Any) -> list[float]:
+        seed = torch.nn.Parameter(torch.zeros(2, dtype=torch.int32), requires_grad=False)
+        return train(run, lambda parameters: optim.Adam([*parameters, seed], 0.01))
+
+    assert run_job(train_with_seed, elsewhere=True, hosts=("a", "b")) == run_job(train_with_seed, elsewhere=False)
+
+
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", [("a", "a"), ("a", "b")], ids="".join)
 def test_remote_workers_overlap_sending_with_backward(hosts: tuple[str, str]) -> None:

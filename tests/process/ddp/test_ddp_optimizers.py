@@ -57,9 +57,9 @@ def test_collective_in_local_step_trains_with_warning(runner: Runner) -> None:
     assert ended.err.count("Gathering uses torch.distributed in its step") == 1
 
 
-def test_collective_in_step_is_refused(runner: Runner) -> None:
-    ended = start_paceline(runner, "optimizer_loop.py collective").end()
-    assert_refused(ended, "Gathering uses torch.distributed in its step", fix="single device")
+def test_collective_in_step_needs_torch_groups(runner: Runner) -> None:
+    ended = start_paceline(runner, "optimizer_loop.py collective", "--process-groups", "paceline").end()
+    assert_refused(ended, "Gathering uses torch.distributed in its step", fix="--process-groups torch")
 
 
 def test_own_optimizer_of_only_worker_returns_to_checkpoint_after_kill(runner: Runner, oracle: Oracle) -> None:

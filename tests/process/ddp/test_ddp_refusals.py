@@ -41,7 +41,7 @@ def test_unequal_step_counts_end_with_error(longer_rank: int, ending: str, runne
 
 
 def test_unforeseen_grad_read_is_warned_of_with_line(runner: Runner) -> None:
-    ended = runner.run(snippets.READS_GRAD, "--workers", "2")
+    ended = runner.run(snippets.READS_GRAD, "--workers", "2", "--process-groups", "paceline")
     assert ended.code == 0, ended.err
     line = snippets.READS_GRAD.splitlines().index(snippets.GRAD_LINE) + 1
     _, _, warning = (ended.out + ended.err).partition("warning:")

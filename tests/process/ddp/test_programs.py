@@ -9,10 +9,20 @@ import signal
 
 import pytest
 
-from tests.support.ddp.commands import PROGRAMS, Oracle, assert_matches_torchrun, installed_version, start_paceline
+from tests.support.ddp.commands import (
+    PROGRAMS,
+    RARE_PROGRAMS,
+    Oracle,
+    assert_finished,
+    assert_matches_torchrun,
+    assert_refused,
+    installed_version,
+    start_paceline,
+)
+from tests.support.ddp.outcomes import assert_close, read_outcome
 from tests.support.paths import ROOT
 from tests.support.processes import pause_points
-from tests.support.processes.runner import Runner
+from tests.support.processes.runner import Runner, RunningCommand
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -33,27 +43,71 @@ CASES = [
 ]
 
 
+def train(runner: Runner, program: str, num_workers: int, fault: str, *options: str) -> tuple[str, str, RunningCommand]:
+    """Returns the faults, the output up to the stop, and the command that trains to the end."""
+    stop = [f"0:backward:{STOP_STEP}:pause"] * ("resume" in fault)
+    faults = ",".join(stop + [f"{num_workers - 1}:backward:{KILL_STEP}"] * ("kill" in fault))
+    pause_points.prepare(runner, [STOP_STEP])
+    running = start_paceline(runner, program, *options, faults=faults, num_ranks=num_workers)
+    if not stop:
+        return faults, "", running
+    with pause_points.paused_at(runner, running, STOP_STEP) as events:
+        running.signal(signal.SIGINT)
+        events.wait_for_output("stopping after this step")
+    stopped = running.end()
+    assert stopped.code == 130, stopped.err
+    resumed = runner.start("-m", "paceline", "resume", "--json", FAULTS=faults, HF_HUB_OFFLINE="1")
+    return faults, stopped.out + stopped.err, resumed
+
+
 @pytest.mark.parametrize(("program", "num_workers", "fault"), CASES)
 def test_program_ends_as_without_paceline(
     program: str, num_workers: int, fault: str, runner: Runner, oracle: Oracle
 ) -> None:
-    stop = [f"0:backward:{STOP_STEP}:pause"] * ("resume" in fault)
-    faults = ",".join(stop + [f"{num_workers - 1}:backward:{KILL_STEP}"] * ("kill" in fault))
-    pause_points.prepare(runner, [STOP_STEP])
-    running = start_paceline(runner, program, faults=faults, num_ranks=num_workers)
-    if stop:
-        with pause_points.paused_at(runner, running, STOP_STEP) as events:
-            running.signal(signal.SIGINT)
-            events.wait_for_output("stopping after this step")
-        stopped = running.end()
-        assert stopped.code == 130, stopped.err
-        assert "warning:" not in stopped.out + stopped.err, stopped.out + stopped.err
-        running = runner.start("-m", "paceline", "resume", "--json", FAULTS=faults, HF_HUB_OFFLINE="1")
+    faults, output, running = train(runner, program, num_workers, fault)
+    assert "warning:" not in output, output
     assert_matches_torchrun(running.end(), oracle(program, 0 if num_workers == 1 else num_workers), faults)
 
 
-@pytest.mark.slow
-def test_manual_lists_tested_versions() -> None:
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["undisturbed", "resume_and_kill"])
+def test_qlora_ends_as_under_torchrun(fault: str, runner: Runner, oracle: Oracle) -> None:
+    faults, output, running = train(runner, "trainer_qlora.py", 2, fault)
+    assert_finished(ended := running.end(), faults)
+    assert "warning:" not in output + ended.err, output + ended.err
+    assert_close(read_outcome(runner.cwd), oracle("trainer_qlora.py"), tolerance=1e-5)  # bitsandbytes has no float64
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["undisturbed", "resume_and_kill"])
+def test_torchtune_continues_from_checkpoints(fault: str, runner: Runner, oracle: Oracle) -> None:
+    options = ("--process-groups", "torch") * (fault != "undisturbed")
+    faults, _, running = train(runner, "torchtune_recipe.py", 2, fault, *options)
+    assert_finished(ended := running.end(), faults)
+    assert read_outcome(runner.cwd) == oracle("torchtune_recipe.py")
+    assert ("continues from the checkpoint" in ended.err, ended.summary["loss"]) == (bool(faults), None), ended.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["undisturbed", "kill"])
+def test_fastai_falls_back_and_ends_as_under_torchrun(fault: str, runner: Runner, oracle: Oracle) -> None:
+    faults, _, running = train(runner, "fastai_learner.py", 2, fault)
+    assert_finished(ended := running.end(), faults)
+    assert "needs torch's own process groups" in ended.err
+    assert read_outcome(runner.cwd) == oracle("fastai_learner.py")
+
+
+@pytest.mark.long
+def test_fastai_stops_and_says_that_it_has_no_checkpoint(runner: Runner) -> None:
+    _, output, running = train(runner, "fastai_learner.py", 2, "resume", "--process-groups", "torch")
+    assert "no checkpoint is saved" in output
+    assert_refused(running.end(), "no checkpoint")
+
+
+@pytest.mark.parametrize(
+    "programs", [pytest.param(PROGRAMS, marks=pytest.mark.slow), pytest.param(RARE_PROGRAMS, marks=pytest.mark.long)]
+)
+def test_manual_lists_tested_versions(programs: dict[str, list[str]]) -> None:
     manual = (ROOT / "docs/torchrun-scripts.md").read_text()
-    for name in {name for names in PROGRAMS.values() for name in names}:
+    for name in {name for names in programs.values() for name in names}:
         assert f"{name} {'.'.join(installed_version(name).split('.')[:2])}" in manual.lower()

@@ -46,6 +46,12 @@ PROGRAMS = {
     "accelerate_metrics.py": ["accelerate"],
     "ignite_engines.py": ["pytorch-ignite"],
 }
+# Only `make programs` installs these. The first two fall back to torch's process groups.
+RARE_PROGRAMS = {
+    "fastai_learner.py": ["fastai"],
+    "torchtune_recipe.py": ["torchtune", "torchdata"],
+    "trainer_qlora.py": ["bitsandbytes"],
+}
 TIMEOUT_S = 200.0
 _LIBRARIES = {
     "gan.py": ["tqdm"],
@@ -54,6 +60,7 @@ _LIBRARIES = {
     "lightning_module.py": ["lightning"],
     "fabric_loop.py": ["lightning"],
     **PROGRAMS,
+    **RARE_PROGRAMS,
 }
 _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "PYTHONHASHSEED": "0"}
 

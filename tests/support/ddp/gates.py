@@ -57,9 +57,10 @@ class Gate:
 
 
 def assert_ranks_match(machines: Machines, machine_by_rank: Sequence[int], expected: Outcome) -> None:
-    """Asserts that each rank has left torchrun's result on its machine."""
+    """Asserts that each rank has left torchrun's result on its machine. The coordinator's has all of them."""
     paths = [machines.disks[machine] / f"result-{rank}.json" for rank, machine in enumerate(machine_by_rank)]
     assert all(path.exists() for path in paths), machines.report()
-    for machine in set(machine_by_rank):
+    assert_close(read_outcome(machines.disks[machine_by_rank[0]]).ranks, expected.ranks)
+    for machine in set(machine_by_rank) - {machine_by_rank[0]}:
         results = [result for result, place in zip(expected.ranks, machine_by_rank, strict=True) if place == machine]
         assert_close(read_outcome(machines.disks[machine]).ranks, results)

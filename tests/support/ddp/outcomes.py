@@ -41,9 +41,9 @@ def read_outcome(directory: Path) -> Outcome:
     return Outcome(_to_plain(ranks), names, _to_plain(contents))
 
 
-def assert_close(actual: Any, expected: Any) -> None:
-    """Compares outcomes, or parts of them. Floats may differ by TOLERANCE."""
-    differences = list(_find_differences(actual, expected, ""))
+def assert_close(actual: Any, expected: Any, tolerance: float = TOLERANCE) -> None:
+    """Compares outcomes, or parts of them."""
+    differences = list(_find_differences(actual, expected, "", tolerance))
     assert not differences, "\n".join([f"{len(differences)} differences, actual != expected:", *differences[:40]])
 
 
@@ -80,21 +80,23 @@ def _to_plain(value: Any) -> Any:
     return value.tolist() if isinstance(value, torch.Tensor) else value
 
 
-def _find_differences(actual: Any, expected: Any, path: str) -> Iterator[str]:
+def _find_differences(actual: Any, expected: Any, path: str, tolerance: float) -> Iterator[str]:
     """Yields one difference for each list of numbers, so that a wrong tensor does not hide the rest."""
     if isinstance(actual, Outcome):
-        yield from _find_differences(vars(actual), vars(expected), path)
+        yield from _find_differences(vars(actual), vars(expected), path, tolerance)
     elif isinstance(actual, dict) and isinstance(expected, dict):
         for key in actual | expected:
-            yield from _find_differences(actual.get(key, "absent"), expected.get(key, "absent"), f"{path}/{key}")
+            yield from _find_differences(
+                actual.get(key, "absent"), expected.get(key, "absent"), f"{path}/{key}", tolerance
+            )
     elif isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
         for index, (item, expected_item) in enumerate(zip(actual, expected, strict=True)):
-            if differences := list(_find_differences(item, expected_item, f"{path}/{index}")):
+            if differences := list(_find_differences(item, expected_item, f"{path}/{index}", tolerance)):
                 yield from differences
                 if not isinstance(item, dict):
                     return
     elif isinstance(actual, float) and isinstance(expected, float):
-        if not math.isclose(actual, expected, rel_tol=TOLERANCE, abs_tol=TOLERANCE):
+        if not math.isclose(actual, expected, rel_tol=tolerance, abs_tol=tolerance):
             yield f"{path}: {actual} != {expected}"
     elif actual != expected:
         yield f"{path}: {actual!s:.600} != {expected!s:.600}"

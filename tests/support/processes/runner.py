@@ -26,6 +26,7 @@ from tests.support.processes.fork_server import STACKS_SIGNAL
 from tests.support.timeouts import scaled_timeout
 
 TIMEOUT_S = 60.0
+_LOAD_CHECK_INTERVAL_S = 5.0  # the timeout follows the load, and must end before pytest's to print the stacks
 _MARK = "STARTED_BY_A_TEST"
 _DUMP_S = 0.2  # how long a hanging process gets to print its stacks
 _CHUNK = 1 << 16
@@ -184,8 +185,9 @@ class RunningCommand:
         """Take in what has come; False when both streams are at their end."""
         if not self._open:
             return False
-        while not (ready := wait_readable([stream.fileno() for stream in self._open], self._remaining_s())):
-            if not self._remaining_s():  # the machine may have become busier meanwhile
+        descriptors = [stream.fileno() for stream in self._open]
+        while not (ready := wait_readable(descriptors, min(self._remaining_s(), _LOAD_CHECK_INTERVAL_S))):
+            if not self._remaining_s():
                 raise TimeoutError(f"nothing came for the rest of {scaled_timeout(self._timeout_s):.0f} s")
         for stream in [stream for stream in self._open if stream.fileno() in ready]:
             data = os.read(stream.fileno(), _CHUNK)

@@ -16,6 +16,7 @@ LO = NetworkInterface("lo", ("127.0.0.1", "::1"))
 ETH = NetworkInterface("eth0", ("fe80::1", "2001:db8::5", "10.0.0.5"), speed_mbit=1000)
 IB = NetworkInterface("ib0", ("192.168.7.5",), speed_mbit=100_000)
 DOCKER = NetworkInterface("docker0", ("172.17.0.1",), speed_mbit=10_000)
+VPN = NetworkInterface("tun0", ("10.8.0.2",), speed_mbit=10_000)
 DOWN = NetworkInterface("eth9", ("10.9.0.1",), is_up=False, speed_mbit=400_000)
 
 
@@ -28,6 +29,8 @@ DOWN = NetworkInterface("eth9", ("10.9.0.1",), is_up=False, speed_mbit=400_000)
         ([LO, ETH, IB], None, None, "192.168.7.5", "ib0 is the fastest (100000 Mbit/s) of 2"),
         ([LO, ETH, IB], None, "eth0", "10.0.0.5", "eth0 has the default route"),
         ([LO, ETH, IB], None, "docker0", "192.168.7.5", "fastest"),
+        ([LO, ETH, VPN], None, "tun0", "10.0.0.5", "eth0"),
+        ([LO, VPN], None, "tun0", "10.8.0.2", "tun0 has the default route"),
         ([LO, ETH, IB], "ib0", "eth0", "192.168.7.5", "chosen by --interface ib0"),
         ([LO, ETH, IB], "10.0.0.0/8", None, "10.0.0.5", "chosen by --interface 10.0.0.0/8"),
         ([LO, ETH, IB], "2001:db8::5", None, "2001:db8::5", "chosen by"),

@@ -59,6 +59,23 @@ def test_warning_needs_no_first_step(comparison: InputComparison, now_s: float) 
     assert len(comparison.pop_warnings(now_s)) == 1
 
 
+@pytest.mark.parametrize(
+    ("names", "included"),
+    [
+        (["~/data/1.txt", "~/data/2.txt", "~/data/3.txt", "~/other/4.txt"], "~/data"),
+        (["../images/cat/1.png", "../images/cat/2.png", "../images/dog/1.png"], "../images"),
+        (["a.csv", "b.csv", "c.csv"], "a.csv"),
+        (["data/labels.csv", "data/1.png", "data/2.png"], "data/labels.csv"),
+    ],
+)
+def test_fix_names_folder_of_samples(names: list[str], included: str) -> None:
+    comparison = InputComparison("laptop", 1, can_forward=True)
+    expected = InputFingerprints(dict.fromkeys(names, "1"))
+    found = InputsRead("id", "b", "python", b"", InputFingerprints(expected.files | {names[0]: "2"}), is_complete=True)
+    comparison.add_report(0, "b", found, expected, 0.0)
+    assert comparison.pop_warnings(0.0)[0].endswith(f"start again with --include-files {included}")
+
+
 def test_file_that_first_machine_lacks_is_compared_between_workers(comparison: InputComparison) -> None:
     report(comparison, 1, "b", InputFingerprints({"x": "2", "shard1": "1"}))
     text = report(comparison, 0, "a", InputFingerprints({"x": "1", "shard0": "0"}))

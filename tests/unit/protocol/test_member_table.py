@@ -98,10 +98,10 @@ def test_standby_changes_only_for_member_that_more_others_reach() -> None:
     assert change(table, 2, 3, can_connect_to={1: True}).standby == 3
 
 
-def local_ranks(table: MemberTable) -> list[tuple[int, int]]:
+def local_ranks(table: MemberTable, *, is_open: bool = True) -> list[tuple[int, int]]:
     """Returns LOCAL_RANK and LOCAL_WORLD_SIZE of each rank."""
     machines = (replace(each, machine=replace(each.machine, host_id=each.name)) for each in table.members)
-    places = list_local_ranks(replace(table, members=tuple(machines)))
+    places = list_local_ranks(replace(table, members=tuple(machines)), is_open=is_open)
     return [(place.local_rank, sum(other.node == place.node for other in places)) for place in places]
 
 
@@ -123,9 +123,9 @@ def test_local_ranks_of_invited_machine_name_existing_gpus(gpus: int, expected: 
 
 
 @pytest.mark.parametrize(("gpus", "expected"), [(0, [(0, 2), (1, 2)]), (1, [(0, 1), (0, 1)])])
-def test_local_rank_after_return_names_gpu_of_first_machine(gpus: int, expected: list) -> None:
+def test_local_rank_in_open_run_names_gpu_of_first_machine(gpus: int, expected: list) -> None:
     table = change(make_table([0, 0], has_fixed_ranks=True), 0, machine=replace(MACHINE, gpus=gpus))
-    assert local_ranks(table) == [(0, 2), (1, 2)]
+    assert (local_ranks(table, is_open=False), local_ranks(table)) == ([(0, 2), (1, 2)], expected)
     table = invite(table, gpus=1)
     assert local_ranks(table) == [(0, 1), (0, 1)]
     assert local_ranks(table.without_member(1).settled()) == expected

@@ -58,6 +58,7 @@ DOCKER_V1 = "5:memory:/docker/4f\n4:cpuacct,cpu:/docker/4f\n1:name=systemd:/dock
         ("0::/", memory_v2("groups", "max", 10**9), 8.192),
         ("0::/", memory_v2("groups", "99000000000", 10**9), 8.192),
         ("0::/", memory_v2("groups", "3000000000", 4 * 10**9), 0),
+        ("0::/", memory_v2("groups", "max", 10**9) | {"groups/memory.high": "3000000000\n"}, 2),
         # Pages of files are given back when memory is asked for: a container that has read its data is not full.
         ("0::/", memory_v2("groups", "3000000000", 29 * 10**8, 19 * 10**8), 2),
         (STEP, memory_v2("groups/system.slice/slurmstepd.scope/job_7/step_0", "3000000000", 10**9), 2),
@@ -94,6 +95,24 @@ def test_smallest_memory_limit_applies(fake_host: Path, groups: str, files: dict
 def test_cpu_quota_limits_usable_cores(fake_host: Path, groups: str, files: dict[str, str], cores: int) -> None:
     write(fake_host, {"proc/self/cgroup": groups} | files)
     assert host_limits.usable_cores() == cores
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "size_bytes"),
+    [
+        ("0::/", {"groups/memory.swap.max": "max\n", "groups/memory.swap.current": "7\n"}, 4096),
+        ("0::/", {"groups/memory.swap.max": "0\n", "groups/memory.swap.current": "0\n"}, 0),
+        (
+            "5:memory:/",
+            {"groups/memory/memory.memsw.limit_in_bytes": "900", "groups/memory/memory.limit_in_bytes": "800"},
+            100,
+        ),
+        ("5:memory:/", {f"groups/memory/memory.{kind}limit_in_bytes": NO_LIMIT_V1 for kind in ("", "memsw.")}, 4096),
+    ],
+)
+def test_cgroup_limits_free_swap(fake_host: Path, groups: str, files: dict[str, str], size_bytes: int) -> None:
+    write(fake_host, {"proc/self/cgroup": groups, "proc/meminfo": "SwapFree:     4 kB\n"} | files)
+    assert host_limits.free_swap_bytes() == size_bytes
 
 
 def test_rlimit_data_reduces_available_memory() -> None:

@@ -42,6 +42,7 @@ def bind_groups_to_network(job: Job, local_address: str, *, num_hosts: int) -> s
     chosen = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
     local = detect_local_address(chosen or (None if is_tunnel else local_address))
     os.environ.setdefault("GLOO_SOCKET_IFNAME", local.interface)
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={local.interface}")  # without "=", NCCL takes the name as a prefix
     return local.address
 
 
@@ -98,9 +99,12 @@ def redirect_rendezvous(store: TCPStore) -> None:
 
 
 def is_connection_error(error: BaseException | None) -> bool:
-    """True if a lost rank has caused the error. In torch 2.13, gloo raises a RuntimeError that names its source."""
+    """True if a lost rank has caused the error. In torch 2.13, gloo raises a RuntimeError that names its source,
+    and the error of NCCL names its result code."""
     while error is not None:
         if isinstance(error, dist.DistNetworkError) or "gloo/transport" in str(error):
+            return True
+        if isinstance(error, dist.DistBackendError) and "ncclRemoteError" in str(error):
             return True
         error = error.__cause__
     return False

@@ -7,9 +7,11 @@ another rank sends after its own. An ordinary barrier would then deadlock.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 
+import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
@@ -20,10 +22,22 @@ _PASSED = "passed"
 _BROKEN = "broken"
 
 
+def has_queued_gpu_work() -> bool:
+    return torch.cuda.is_initialized() and not torch.cuda.current_stream().query()
+
+
 class StoreBarrier:
     """All ranks get the same outcome in each round. Once a round has failed, the barrier stays broken."""
 
-    def __init__(self, store: Store, rank: int, size: int, timeout_s: float) -> None:
+    def __init__(
+        self,
+        store: Store,
+        rank: int,
+        size: int,
+        timeout_s: float,
+        is_device_busy: Callable[[], bool] = has_queued_gpu_work,
+    ) -> None:
+        self._is_device_busy = is_device_busy
         self._store = store
         self._rank = rank
         self._size = size
@@ -44,12 +58,21 @@ class StoreBarrier:
             outcome = self._store.compare_set(key, "", _PASSED)
         else:
             timeout_s = min(self._timeout_s, _FIRST_TIMEOUT_S) if self._round <= _NUM_FIRST_ROUNDS else self._timeout_s
-            with suppress(dist.DistStoreError):  # the timeout
-                self._store.wait([key], timedelta(seconds=timeout_s + time.monotonic() - self._last_round_s))
+            self._wait_for_key(key, timeout_s + time.monotonic() - self._last_round_s)
             outcome = self._store.compare_set(key, "", _BROKEN)  # returns the earlier outcome, if there is one
         self._last_round_s = time.monotonic()
         self.is_broken = outcome.decode() == _BROKEN
         return not self.is_broken
+
+    def _wait_for_key(self, key: str, timeout_s: float) -> None:
+        """NCCL's collectives do not block the CPU. So this rank may get here while its GPU still waits for a slow rank,
+        and the timeout only counts once the GPU is idle."""
+        is_busy = True
+        while is_busy:
+            is_busy = self._is_device_busy()
+            with suppress(dist.DistStoreError):  # the timeout
+                self._store.wait([key], timedelta(seconds=timeout_s))
+                return
 
     def all_gather(self, text: str) -> list[bytes]:
         """Returns each rank's text; nothing if the barrier breaks."""

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn, optim
 
+from paceline.core.params.optimizers import parameter_set
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
@@ -30,12 +31,19 @@ from paceline.extensions.ddp.torch_groups.group_store import (
     redirect_rendezvous,
 )
 from paceline.extensions.ddp.torch_groups.local_shards import local_shard, read_shards, write_shards
+from paceline.extensions.ddp.torch_groups.loss_factor import find_loss_factor
 from paceline.extensions.ddp.torch_groups.store_barrier import StoreBarrier
-from paceline.protocol.messages import SHOW_ONCE
+from paceline.extensions.ddp.unknown_updates import trains_nothing
+from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
 
 _CAUSE_DELAY_S = 1.5  # a rank that loses a connection waits this long, so that the launcher hears of the cause first
 _BACKWARD_PASSES_BEFORE_WARNING = 200
 _RESTART_TEXT = "without an earlier checkpoint, the script restarts from its first line, as under torchrun"
+_NAN_WARNING = format_warning(
+    "the weights contain NaN, so no checkpoint is saved; the earlier ones stay",
+    why="on torch's process groups, the script applies a gradient with NaN, as it does under torchrun",
+    fix="lower the learning rate, or look for bad samples; then paceline resume",
+)
 
 
 class TorchGroupWorker(DdpWorker):
@@ -59,6 +67,8 @@ class TorchGroupWorker(DdpWorker):
         self._is_in_clock_step = False
         self._stepped_ids = set[int]()  # of the optimizers that have stepped in this iteration
         self._num_uncounted_steps = 0
+        self._passes_at_step_by_id = dict[int, int]()  # the number of backward passes at an optimizer's last step
+        self._shows_loss = True
 
     def share_secrets(self, index: int, data: bytes) -> bytes:
         return super().share_secrets(index + 1, data)  # the first is the store's address
@@ -88,16 +98,46 @@ class TorchGroupWorker(DdpWorker):
         """Counts no samples, since several ranks may work on the same batch."""
 
     def before_backward(self, loss: Tensor, scale: float) -> None:
+        if self._shows_loss and loss.numel() == 1 and self.log.num_steps <= FIRST_STEP_BEFORE_SKIP:
+            self._hide_loss_if_multiplied(find_loss_factor(loss) / scale)
         self.add_loss(loss, scale)
         self._num_backward_passes += 1
-        if self._num_backward_passes == _BACKWARD_PASSES_BEFORE_WARNING and not self._stepped_ids:
+        if self._stepped_ids:
+            return
+        is_stop_requested = self._lockstep.is_stop_requested
+        if not self.log.is_replaying and (
+            is_stop_requested or self._num_backward_passes == _BACKWARD_PASSES_BEFORE_WARNING
+        ):
             self._warn_of_restart("no checkpoint is saved so far", "the script has stepped no torch.optim.Optimizer")
+        if is_stop_requested:
+            raise KeyboardInterrupt
+
+    def _hide_loss_if_multiplied(self, factor: float) -> None:
+        """torchtune multiplies its loss by the number of tokens, and divides the gradients afterwards. A factor up to
+        the number of ranks only makes up for the average."""
+        if factor > self.job.workers * 1.001 and self.job.until_loss is None:
+            self._shows_loss = False
+            self._loss = None
+            self.runtime.show_notice(
+                "note: the loss is not shown, since the script scales it up for backward", NOTE_ONCE
+            )
 
     def add_loss(self, loss: Tensor, divisor: float) -> None:
-        if loss.numel() == 1:
+        if loss.numel() == 1 and self._shows_loss:
             self._loss = (0 if self._loss is None else self._loss) + local_shard(loss) / divisor
 
     # --- steps ---
+
+    def is_empty_step(self, optimizer: optim.Optimizer) -> bool:
+        """A step without any gradient counts, since the other ranks may have some."""
+        follows_backward = self._passes_at_step_by_id.get(id(optimizer), 0) != self._num_backward_passes
+        self._passes_at_step_by_id[id(optimizer)] = self._num_backward_passes
+        if follows_backward or self._is_in_clock_step or self.log.began_before_0_8:
+            return False
+        return any(each.grad is not None for each in parameter_set(optimizer)) and trains_nothing(optimizer)
+
+    def _is_empty_wrapped_step(self, index: int) -> bool:
+        return False  # the clock's step always counts
 
     def before_script_step(self, optimizer: optim.Optimizer) -> None:
         if self._is_in_clock_step:
@@ -177,10 +217,16 @@ class TorchGroupWorker(DdpWorker):
     def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
         """Also provides the shards if they belong to a complete snapshot. Without them, the checkpoint is dropped."""
         history = super().snapshot_for_checkpoint()
-        if self._is_in_clock_step and not self._snapshotter.unsaved_names:
+        if self._is_in_clock_step and not (self._snapshotter.unsaved_names or self._warn_of_nan_weights()):
             origin = {"rank": self.rank, "step": self.log.num_steps}
             self.runtime.script_state.shards = read_shards(self._snapshotter.optimizers) | origin
         return history
+
+    def _warn_of_nan_weights(self) -> bool:
+        shards = (local_shard(parameter) for each in self._snapshotter.optimizers for parameter in each.parameters)
+        if has_nan := any(shard.isnan().any() for shard in shards):
+            self.runtime.show_notice(_NAN_WARNING, SHOW_ONCE)
+        return has_nan
 
     def _load_shards(self) -> None:
         saved = self.runtime.script_state.shards or {}

@@ -38,3 +38,12 @@ def transformers_tokenizer():
 def transformer_sizes():
     sizes = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 16, "max_position_embeddings": 32}
     return sizes | {"num_hidden_layers": 1, "num_attention_heads": 2, "pad_token_id": 0}
+
+
+class TokenIds:
+    pad_id = 0
+
+
+def token_samples(_tokenizer, count):
+    rows = ([1 + WORDS.index(word) for word in text.split()] for text in sentences(count, seed=0))
+    return [{"tokens": row, "labels": row} for row in rows]

@@ -16,6 +16,7 @@ from paceline.cli.commands.clean import Leftover, decide_what_to_keep
 from paceline.cli.main import run_command_line
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.events import RunInfo
+from paceline.hosts.files.local_copies import LocalCopies
 from paceline.report.run_directories import read_run_directory
 from paceline.run_lock import lock_run_directory
 from paceline.starters.ssh import leftovers
@@ -60,6 +61,16 @@ def test_only_old_runs_that_have_ended_are_deleted() -> None:
         make_old(Path("runs/followed"))
         assert run_command_line(["clean", "--yes"]) == 0
     assert sorted(os.listdir("runs")) == ["followed", "foreign", "new", "resumed"]
+
+
+def test_invited_machine_deletes_copy_unless_it_has_only_copy_of_result(capsys: pytest.CaptureFixture[str]) -> None:
+    plain, with_result = make_copy("me@laptop"), make_copy("you@desk")
+    (with_result / "files/model.pt").touch()
+    LocalCopies(str(with_result), 0).mark_written(str(with_result / "files/model.pt"), is_only_copy=True)
+    make_old(Path("cache"))
+    assert run_command_line(["clean", "--yes"]) == 0
+    assert (plain.exists(), with_result.exists()) == (False, True)
+    assert "model.pt" in capsys.readouterr().out
 
 
 def test_without_terminal_runs_are_only_listed(capsys: pytest.CaptureFixture[str]) -> None:

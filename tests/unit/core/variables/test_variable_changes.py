@@ -162,6 +162,13 @@ RESTORED = {
         "a.steps += 1; a.shadow[0] += n",
         "a.steps, a.shadow",
     ),
+    "a library's holder of an object with a state_dict": (
+        "methods = {'__module__': 'torch.optim', 'state_dict': vars, 'load_state_dict': vars}\n"
+        "a = type('Engine', (), {'__module__': 'torch.optim'})()\n"
+        "a.count = type('Count', (), methods)(); a.count.n = 0",
+        "a.count.n += 1",
+        "a.count.n",
+    ),
     "attribute of the model": ("model.steps = 0", "model.steps += 1", "model.steps"),
     "generators": (
         "all = random.Random(0), np.random.default_rng(0), np.random.RandomState(0), torch.Generator().manual_seed(0)\n"

@@ -2,19 +2,32 @@
 
 import json
 import os
+import random
 import time
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
-from paceline.cli.commands.dry_run_files import format_copies, list_copies
+from paceline.cli.commands.dry_run_files import format_copies, format_offered_files, list_copies, list_modules
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
-from paceline.hosts.files.file_planner import plan_files
+from paceline.core.process.process_config import encode_job
+from paceline.hosts.files.file_listing import decide_copy_time
+from paceline.hosts.files.file_planner import (
+    file_option_warnings,
+    is_withheld_by_job,
+    plan_files,
+    withhold_private_files,
+)
+from paceline.protocol.hosts.file_plan import CopyTime
+from paceline.protocol.hosts.member_table import MemberTable, list_initial_members
+from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.project_copy import describe_project
 
 FILES = ("data/a.csv", "data/.secret", "ckpt/1.pt", "best.pt", "scores.json", ".env", "key.json", "../up.csv")
+SCRIPT = Script(Path("train.py"))
 
 
 @pytest.fixture(autouse=True)
@@ -82,17 +95,141 @@ def test_options_add_and_exclude_at_any_size():
 def test_dry_run_marks_hidden_and_outside_files():
     Path("train.py").write_text("read('.env', '../up.csv')")
     job = make_job(include_files=("typo",))
-    text = "\n".join(format_copies(list_copies(job, Script(Path("train.py"))), job))
+    text = "\n".join(format_copies(list_copies(job, SCRIPT), job, SCRIPT))
     first, _, later = text.partition("only if the script reads")
     assert "names typo, which this machine does not have" in first
     assert "up.csv (1 B, outside the project)" in first
     assert ".env (1 B, hidden)" in later
 
 
+def test_dry_run_lists_own_packages_with_their_hidden_files_and_links(monkeypatch):
+    create_files(*(f"../lib/tools/{name}" for name in ("__init__.py", ".env", "token", "private.txt")))
+    Path("../lib/tools/up.csv").symlink_to(os.path.abspath("../up.csv"))
+    Path("train.py").write_text("import tools")
+    monkeypatch.setattr("sys.path", ["", os.path.abspath("../lib")])
+    job = make_job(exclude_files=("../lib/*.txt",))
+    listed = [os.path.relpath(path) for path in list_copies(job, SCRIPT)["packages"]]
+    assert listed == ["../lib/tools", "../lib/tools/.env", "../up.csv"]
+    withheld = [path.name for path in Path("../lib/tools").resolve().iterdir() if is_withheld_by_job(job, str(path))]
+    assert sorted(withheld) == ["private.txt", "token"]
+
+
+def select_served(source, names, **options):
+    Path("train.py").write_text(source)
+    plan = plan_files(make_job(**options), take_file_snapshot(SCRIPT))
+    return [name for name in names if decide_copy_time(plan, os.path.abspath(name)) is not CopyTime.NEVER]
+
+
+def create_files(*names):
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text("1")
+
+
 def test_token_and_unnamed_hidden_files_are_never_served(monkeypatch):
     for name in ("HF_HUB_CACHE", "HF_TOKEN_PATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HF_HOME", "hf")
-    plan = plan_files(make_job(include_files=("hf",)), take_file_snapshot(Script(Path("none.py"))))
     names = ("hf/token", "hf/stored_tokens", ".ssh/id", "../up.csv", "hf/hub/models--a--b/.no_exist/c", "key.json")
-    assert [name for name in names if plan.serves_input(os.path.abspath(name))] == [*names[-2:]]
+    assert select_served("", names, include_files=("hf", "hf/token")) == [*names[-2:]]
+
+
+@pytest.mark.parametrize(
+    ("source", "token"),
+    [
+        ("os.environ['HF_HOME'] = '../disk'", "../disk/token"),
+        ("os.environ['HF_HOME'] = 'ca' + 'che'", "cache/stored_tokens"),
+        ("os.environ['HF_TOKEN_PATH'] = 'login.txt'", "login.txt"),
+        ("os.environ.setdefault('HF_TOKEN_PATH', os.path.join('data', 'login.txt'))", "data/login.txt"),
+    ],
+)
+def test_token_stays_wherever_script_puts_it(source, token):
+    create_files(token)
+    Path("alias.txt").symlink_to(os.path.abspath(token))
+    assert select_served(f"{source}; read('alias.txt')", [token, "alias.txt"]) == []
+    assert not {token, "alias.txt"} & {*copied_first(f"{source}; read('alias.txt')")}
+
+
+def test_other_things_named_token_travel():
+    create_files("token/a.txt", "data/token")
+    names = ["token", "token/a.txt", "data/token"]
+    assert select_served("", names, include_files=("data/token",)) == names
+
+
+def test_excluded_module_stays_and_gets_warning():
+    create_files("local_settings.py")
+    assert copied_first("import local_settings") == ["local_settings.py"]
+    assert copied_first("import local_settings", exclude_files=("local_*",)) == []
+    job, snapshot, modules = make_job(exclude_files=("local_*",)), take_file_snapshot(SCRIPT), list_modules(SCRIPT)
+    plan = plan_files(job, snapshot, modules)
+    sent = {*describe_project(modules, (), plan).sources, *withhold_private_files(snapshot, plan).contents}
+    assert sent == {os.path.abspath("train.py")}
+    (warning,) = file_option_warnings(job, modules)
+    assert "the script needs local_settings.py" in warning
+
+
+@pytest.mark.parametrize("data", ["shared", "own"])
+def test_plan_is_made_from_torchrun_snapshot_without_contents(data):
+    Path("train.py").write_text("open('scores.json')")
+    plan = plan_files(Job("train", data=data), take_file_snapshot(SCRIPT).without_contents())
+    expected = CopyTime.WHEN_READ if data == "shared" else CopyTime.NEVER
+    assert decide_copy_time(plan, os.path.abspath("scores.json")) is expected
+
+
+def test_own_data_is_not_in_settings_of_other_machines():
+    Path("train.py").write_text("read('../up.csv', 'scores.json')")
+    job, snapshot = make_job(data="own"), take_file_snapshot(SCRIPT)
+    table = MemberTable(list_initial_members(["first", "second"], [0, 1]), (0, 1), 2, 1, True)
+    project = describe_project([], (), plan_files(job, snapshot))
+    config = AgentConfig("job", "", encode_job(job), (), "0", project, table, table.leader, "", file_snapshot=snapshot)
+    assert [*config.for_other_machine(table.leader).file_snapshot.contents] == [os.path.abspath("train.py")]
+
+
+def test_invitation_names_each_hidden_or_outside_file_first():
+    create_files(*(f"{folder}/{index}.txt" for folder in ("data", "../shared") for index in range(30)), "../z/key")
+    Path("train.py").write_text("read('data', '../shared', '../z/key')")
+    lines = [*format_offered_files(list_copies(make_job(include_files=(".env",)), SCRIPT))]
+    assert [Path(line.split()[0]).name for line in lines[:3]] == [".env", "shared", "key"]
+    assert lines[23].startswith("  and 12 more in the project")
+    assert "  data/.secret (1 B, hidden)" in lines
+
+
+def test_directory_of_many_links_is_served_and_listed_by_target():
+    names = [f"images/{index}.png" for index in range(50)]
+    create_files(*(f"../pool/{name}" for name in names), "../pool/other.txt")
+    Path("images").mkdir()
+    for name in names:
+        Path(name).symlink_to(os.path.abspath(f"../pool/{name}"))
+    assert select_served("", [*names, "../pool/other.txt", "../pool/images/0.png"]) == names
+    listed = list_copies(make_job(), SCRIPT)["when_read"]
+    assert [path for path in listed if "pool" in path] == [os.path.abspath("../pool/images")]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_nothing_is_served_that_was_not_listed(seed):
+    draw = random.Random(seed)
+    directories = [".", "d", "d/.h", "d/e", ".g", "../o", "../o/.p", "../q"]
+    files = [f"{directory}/{name}" for directory in directories for name in ("a.txt", ".b", "m.py")]
+    create_files(*files)
+    for index in range(6):
+        link = Path(draw.choice(directories), f"{draw.choice(['', '', '.'])}link{index}")
+        link.symlink_to(os.path.abspath(draw.choice([*files, *directories * 2, ".."])))
+    reachable = [
+        str(path) for top in (".", "..") for depth in (1, 2, 3) for path in Path(top).glob("/".join("*" * depth))
+    ]
+    named, included, excluded = (draw.sample(sorted(reachable), count) for count in (4, draw.randrange(2), 2))
+    options = {
+        "include_files": tuple(included),
+        "exclude_files": tuple(excluded),
+        "data": draw.choice(["shared", "own"]),
+    }
+    served = select_served(f"import m; read{tuple(named)}", filter(os.path.isfile, reachable), **options)
+    copies = list_copies(make_job(**options), SCRIPT)
+    shown = [Path(path) for path in (*copies["before_start"], *copies["when_read"])]
+    for path in (Path(name).resolve() for name in served):
+        assert any(
+            str(each) in copies["with_hidden_files"] or "/." not in f"/{path.relative_to(each)}/".replace("/./", "")
+            for each in shown
+            if path.is_relative_to(each)
+        ), path
+        assert not any(path.is_relative_to(Path(each).resolve()) for each in excluded), path

@@ -1,6 +1,9 @@
 """Claims about which version of a file a worker gets. The machines are directories, connected over loopback."""
 
+import json
 import os
+import shutil
+import threading
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,14 +13,18 @@ import pytest
 from paceline.config import Job
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
+from paceline.errors import HostError
 from paceline.hosts.files.file_planner import plan_files
-from paceline.hosts.files.file_requests import FileSourceDescription, GetFilePlan
+from paceline.hosts.files.file_requests import FileSourceDescription, GetFilePlan, PublishSavedFiles, derive_file_secret
 from paceline.hosts.files.path_resolver import Access
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.hosts.files.script_file_server import ScriptFileServer
 from paceline.hosts.files.worker_files import WorkerFiles
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.network.job_key import KEY_BYTES, JobKey
+from paceline.protocol.hosts.saved_files import SavedFile, Writer
 from paceline.starters.coordinator_address import reserve_file_port
+from paceline.starters.ssh import leftovers
 from paceline.system.file_clock import read_file_clock_ns
 from paceline.system.map_via_proc import host_id
 
@@ -25,12 +32,13 @@ from paceline.system.map_via_proc import host_id
 class TwoMachines:
     def __init__(self, directory, monkeypatch):
         self.first, self.second, self._directory = directory / "a/work", directory / "b/work", directory
+        self.homes = self.first.parent, self.second.parent
         self._monkeypatch, self.opened = monkeypatch, ExitStack()
         for path in (self.first, self.second, directory / "logs"):
             path.mkdir(parents=True)
 
-    def start_run(self, source="", *, is_after_failover=False, is_main_second=False, **options):
-        self.opened.close()
+    def start_run(self, source="", *, is_after_failover=False, is_main_second=False, is_insecure=False, **options):
+        self.end_run()
         self._enter(self.second if is_after_failover else self.first)
         Path("train.py").write_text(source)
         job = Job("train", engine="ssh", hosts="localhost,node7", workers=2, **options)
@@ -39,29 +47,50 @@ class TwoMachines:
         address = "127.0.0.1", reserve_file_port("127.0.0.1", job, self.opened)
         endpoints = ProxyEndpoints(address[0], (), "job", 0, file_port=address[1])
         self._notices = []
-        server = ScriptFileServer(description, read_file_clock_ns(), endpoints, None, self._notices.append)
+        key = None if is_insecure else JobKey(os.urandom(KEY_BYTES))
+        self.server = server = ScriptFileServer(description, read_file_clock_ns(), endpoints, key, self._notices.append)
         self.opened.callback(server.close)
         server.open_run_directory(self._directory)
-        self.main = WorkerFiles(ScriptFileClient(address, "job", None), "first", lambda: not is_main_second)
+        self.main = WorkerFiles(
+            ScriptFileClient(address, "job", derive_file_secret(key)), "first", lambda: int(is_main_second)
+        )
         self._enter(self.second)
-        self.client = ScriptFileClient(address, "job", None)
-        self.other = WorkerFiles(self.client, "node7", lambda: is_main_second)
-        self.other.resolver.prefetch()
+        self.client = ScriptFileClient(address, "job", derive_file_secret(key))
+        self.other = WorkerFiles(self.client, "node7", lambda: int(not is_main_second))
+        self.other.start()
+        self.opened.callback(self.other.finish)
+
+    def end_run(self):
+        self.opened.close()
+
+    def move_second_into_copy(self):
+        self.second = self._directory / f"b/cache/paceline/me@first/files{self.first}"
+        self.second.mkdir(parents=True)
 
     def _enter(self, work):
         self._monkeypatch.chdir(work)
-        self._monkeypatch.setenv("XDG_CACHE_HOME", str(work.parent / "cache"))
+        home = self.homes[work != self.first]
+        self._monkeypatch.setenv("HOME", str(home))
+        self._monkeypatch.setenv("XDG_CACHE_HOME", str(home / "cache"))
 
     def save(self, name, text):
         write(self.first / name, text)
         self.main.record_save(self.first / name)
+
+    def save_on_second(self, name, text, **how):
+        write(self.second / name, text)
+        self.other.record_write(str(self.second / name), **how)
+
+    def read_on_first(self, name):
+        path = Path(self.main.resolve(str(self.first / name), Access.READ).location)
+        return path.read_text() if path.exists() else None
 
     def barrier(self):
         with self.main.around_collective(), self.other.around_collective():
             pass
 
     def read(self, name, access=Access.READ):
-        path = Path(self.other.resolve(str(self.second / name), access).location)
+        path = Path(self.other.resolve(os.path.normpath(self.second / name), access).location)
         return path.read_text() if path.exists() else None
 
     def exists(self, name):
@@ -176,7 +205,7 @@ def test_older_copy_after_failover_gives_warning(machines):
     machines.start_run(is_after_failover=True)
     machines.barrier()
     assert machines.read("best.pt") == "epoch 1"
-    assert machines.warnings == ["warning: node7 reads an older best.pt, not the one that worker 0 has saved"]
+    assert machines.warnings == ["warning: node7 reads an older best.pt, not the one that another worker has saved"]
 
 
 @pytest.mark.parametrize(("saved", "num_warnings"), [("own", 0), ("new", 1)])
@@ -208,6 +237,13 @@ def test_server_refuses_paths_outside_plan(machines, source):
     paths = [f"{machines.first}/../secret", f"{machines.first.parent}/secret", f"{machines.first}/.secret", ".secret"]
     assert machines.client.offer_paths(source, paths) == [None] * 4
     assert [machines.client.list_paths(source, path, 1) for path in paths] == [[]] * 4
+
+
+def test_server_refuses_other_key(machines):
+    machines.start_run()
+    address, job, _, _ = machines.client.arguments
+    with pytest.raises(HostError):
+        ScriptFileClient(address, job, os.urandom(KEY_BYTES))
 
 
 def test_files_of_subprocess_are_listed_after_barrier(machines):
@@ -242,16 +278,212 @@ def test_saved_file_is_deleted_without_travelling_and_stays_so_until_barrier(mac
     assert machines.read("out/1.pt") == "weights"
 
 
-def test_machine_that_writes_own_shards_lists_no_others(machines):
+def test_ranks_list_and_read_each_others_files_after_each_barrier(machines):
     machines.start_run()
-    machines.other.record_new_directory(str(machines.second / "shards"))
-    write(machines.second / "shards/part-1", "one")
-    machines.save("shards/part-0", "zero")
-    machines.save("shards/index", "")
+    for text in ("one", "two"):
+        machines.save("parts/0", text)
+        machines.save_on_second("parts/1", text)
+        machines.barrier()
+        assert machines.list_remote("parts") == [*machines.main.list_remote_entries(str(machines.first / "parts"))]
+        assert machines.list_remote("parts") == ["0", "1"]
+        assert (machines.read("parts/0"), machines.read_on_first("parts/1")) == (text, text)
+
+
+def test_results_reach_first_machine_and_older_ones_are_kept(machines, tmp_path):
+    write(machines.first / "result/1.distcp", "last week's")
+    machines.start_run()
+    for name in ("result/1.distcp", "result/.metadata"):
+        machines.save_on_second(name, "new")
+    machines.end_run()
+    assert [path.read_text() for path in machines.first.glob("result/*")] == ["new", "new"]
+    assert (tmp_path / "replaced/result/1.distcp").read_text() == "last week's"
+    assert machines.server.results.describe_uncollected() == ""
+
+
+def test_results_reach_first_machine_after_outage_of_idle_connection(machines):
+    machines.start_run()
+    machines.client.exchange(lambda connection: connection.link.abort("the network was down"))
+    machines.save_on_second("scores.json", "second")
+    machines.end_run()
+    assert (machines.first / "scores.json").read_text() == "second"
+
+
+def test_result_stays_if_first_machine_lists_directory_too_early(machines):
+    machines.start_run()
+    machines.save("own.json", "first")
     machines.barrier()
-    assert machines.list_remote("shards") == ["index"]
+    machines.main.list_remote_entries(str(machines.first))
+    machines.save_on_second("scores.json", "second")
+    machines.other.finish()
+    machines.main.client.call(GetFilePlan(), object)
+    machines.main.client.refresh_saved_files()  # so the worker knows the file, but keeps the earlier listing
+    machines.main.list_remote_entries(str(machines.first))
+    assert (machines.first / "scores.json").read_text() == "second"
+
+
+def test_result_that_equals_earlier_one_is_current(machines):
+    write(machines.first / "part-1", "same")
     machines.start_run()
-    assert machines.list_remote("shards") == ["index"]
+    machines.save_on_second("part-1", "same")
+    machines.barrier()
+    machines.other.finish()
+    assert (machines.read_on_first("part-1"), machines.warnings) == ("same", [])
+
+
+def test_files_that_cannot_be_collected_are_named_and_kept_by_clean(machines):
+    machines.move_second_into_copy()
+    write(machines.first / "old.log", "first")
+    machines.start_run()
+    machines.save("both.txt", "first")
+    machines.save("same.txt", "same")
+    machines.main.publish()
+    for name, text in {"both.txt": "second", "same.txt": "same", "made.py": "", "own.txt": ""}.items():
+        machines.save_on_second(name, text)
+    machines.save_on_second("old.log", "second", is_append=True)
+    machines.end_run()
+    staying = [str(machines.second / name) for name in ("both.txt", "made.py", "old.log")]
+    assert machines.server.results.describe_uncollected().endswith(", ".join(f"node7:{path}" for path in staying))
+    assert [(machines.first / name).read_text() for name in ("both.txt", "old.log")] == ["first", "first"]
+    assert leftovers.find_leftovers("me@first", [])[0]["only_copies"] == staying
+
+
+def test_files_of_lost_machine_are_named_also_after_resume(machines):
+    machines.start_run()
+    machines.save_on_second("part-1", "one")
+    machines.barrier()
+    machines.server.close()
+    expected = f"these files stay on other machines: node7:{machines.second}/part-1"
+    assert machines.server.results.describe_uncollected() == expected
+    machines.start_run()
+    assert machines.server.results.describe_uncollected() == expected
+    machines.end_run()
+    assert (machines.first / "part-1").read_text() == "one"
+
+
+def test_file_of_native_writer_is_collected(machines):
+    machines.move_second_into_copy()
+    machines.start_run()
+    write(machines.second / "out/1.h5", "rows")
+    machines.end_run()
+    assert (machines.first / "out/1.h5").read_text() == "rows"
+
+
+def test_checkpoint_that_worker_0_removes_is_not_collected(machines):
+    machines.start_run()
+    for step in (1, 2):
+        machines.save(f"out/step-{step}/model", "")
+        machines.save_on_second(f"out/step-{step}/rng-1", "")
+    machines.barrier()
+    machines.main.record_removal(str(machines.first / "out/step-1"))
+    shutil.rmtree(machines.first / "out/step-1")
+    machines.barrier()
+    assert [*machines.main.list_remote_entries(str(machines.first / "out"))] == ["step-2"]
+    machines.end_run()
+    assert sorted(path.name for path in machines.first.glob("out/*/*")) == ["model", "rng-1"]
+    assert machines.server.results.describe_uncollected() == ""
+
+
+def test_file_of_moved_rank_replaces_earlier_version(machines):
+    machines.start_run()
+    write(machines.first / "part-1", "before the move")
+    machines.client.call(PublishSavedFiles(Writer(1), {str(machines.first / "part-1"): SavedFile(1)}), None)
+    machines.save_on_second("part-1", "after")
+    machines.barrier()
+    assert machines.read_on_first("part-1") == "after"
+
+
+def test_without_key_only_new_visible_files_of_project_are_collected(machines):
+    write(machines.first / "old", "first")
+    machines.start_run(is_insecure=True)
+    for name in ("old", "new", ".hidden/new"):
+        machines.save_on_second(name, "second")
+    write(machines.homes[1] / "outside", "second")
+    machines.other.record_write(str(machines.homes[1] / "outside"))
+    machines.end_run()
+    files = [path for path in machines.homes[0].rglob("*") if path.is_file() and path.read_text() == "second"]
+    assert files == [machines.first / "new"]
+
+
+def test_token_at_computed_path_is_not_fetched(machines, monkeypatch):
+    for name in ("keys/hub.txt", "keys/other.txt"):
+        write(machines.first / name, "text")
+    machines.start_run()
+    monkeypatch.setenv("HF_TOKEN_PATH", str(machines.second / "keys/hub.txt"))
+    assert (machines.read("keys/hub.txt"), machines.read("keys/other.txt")) == (None, "text")
+
+
+def test_log_of_version_0_7_is_continued(machines, tmp_path):
+    write(machines.second / "best.pt", "last week's")
+    write(machines.first / "best.pt", "new")
+    (tmp_path / "logs/saved-files.log").write_text(json.dumps({"best.pt": 7}) + "\n")
+    machines.start_run()
+    machines.barrier()
+    assert machines.read("best.pt") == "new"
+
+
+@pytest.mark.parametrize("is_prepared_again", [False, True, "and published"])
+@pytest.mark.parametrize("first_text", ["old", "other bytes"])
+def test_cache_that_user_has_deleted_is_gone_on_other_machine(machines, first_text, is_prepared_again):
+    machines.move_second_into_copy()
+    machines.start_run()
+    machines.save("cache/rows.npy", first_text)
+    machines.main.publish()
+    machines.save_on_second("cache/rows.npy", "old")
+    machines.end_run()
+    shutil.rmtree(machines.first / "cache")
+    (machines.first / "../../logs/saved-files.log").unlink()
+    machines.start_run()
+    if is_prepared_again:
+        machines.save("cache/rows.npy", "half")
+    if is_prepared_again == "and published":
+        machines.main.publish()
+        machines.client.invalidate()
+    assert (machines.exists("cache"), machines.exists("cache/rows.npy")) == (False, False)
+    only_copies = leftovers.find_leftovers("me@first", [])[0]["only_copies"]
+    assert [Path(path).read_text() for path in only_copies] == ["old"] * (first_text != "old")
+
+
+def test_copies_from_outside_project_leave_nothing_in_home(machines):
+    first_home, home = machines.homes
+    for name in ("sets/a/1.txt", ".netrc", "work/.env"):
+        write(first_home / name, f"content of {name}")
+    for _ in range(2):
+        machines.start_run("read('~/sets', '~/.netrc', '.env')")
+        assert [machines.read(name) for name in ("../.netrc", ".env")] == ["content of .netrc", "content of work/.env"]
+        assert machines.read("../sets/a/1.txt") == (home / "sets/a/1.txt").read_text()
+        assert (home / "sets/a/1.txt").resolve().is_relative_to(home / "cache/paceline")
+        assert sorted(os.listdir(home)) == ["cache", "sets", "work"]
+        machines.end_run()
+        assert (sorted(os.listdir(home)), os.listdir(home / "work")) == (["cache", "work"], [])
+        assert [path.name for path in home.glob("cache/paceline/*/fetched/**/*") if path.is_file()] == ["1.txt"]
+
+
+def test_file_written_through_link_stays(machines):
+    write(machines.homes[0] / "out/last.pt", "old")
+    machines.start_run("read('~/out')")
+    machines.read("../out/last.pt")
+    write(machines.homes[1] / "out/last.pt", "newer")
+    machines.end_run()
+    assert (machines.homes[1] / "out/last.pt").read_text() == "newer"
+
+
+def test_clean_removes_links_of_killed_run(machines):
+    write(machines.homes[0] / "sets/1.txt", "")
+    machines.start_run("read('~/sets')")
+    machines.read("../sets/1.txt")
+    assert leftovers.delete_directories({str(machines.homes[1] / "cache/paceline/me@first"): ""}) == {}
+    assert not (machines.homes[1] / "sets").exists()
+
+
+def test_tokenizer_arrives_with_snapshot_directory(machines, monkeypatch):
+    for name in ("HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"):
+        monkeypatch.delenv(name, raising=False)
+    snapshot = "cache/huggingface/hub/models--a--b/snapshots/1"
+    for name in ("tokenizer.json", "tf_model.h5"):
+        write(machines.homes[0] / snapshot / name, "")
+    machines.start_run()
+    assert machines.exists(machines.homes[1] / snapshot)
+    assert os.listdir(machines.homes[1] / snapshot) == ["tokenizer.json"]
 
 
 def test_saved_files_are_listed_first_on_all_machines(machines):
@@ -290,28 +522,33 @@ def test_barrier_updates_copy_that_native_code_reads(machines):
     assert (machines.second / "rows.h5").read_text() == "new"
 
 
-def test_many_small_files_of_one_kind_travel_in_batches(machines):
-    images = [f"{number:02}.png" for number in range(40)]
+@pytest.mark.parametrize("pattern", ["{:02}.png", "class-{0:02}/{0:02}.png"])
+def test_many_small_files_of_one_kind_travel_in_background(machines, pattern):
+    images = [pattern.format(number) for number in range(40)]
     for name in (*images, "notes.txt"):
         write(machines.first / "images" / name, name)
     machines.start_run()
     for count, expected in ((10, images[:10]), (20, images)):
         assert [machines.read(f"images/{name}") for name in images[:count]] == images[:count]
-        assert machines.list_local("images") == expected
+        for thread in threading.enumerate():
+            if thread.name == "paceline-prefetch":
+                thread.join()
+        assert machines.list_local("images") == [Path(name).name for name in expected]
 
 
-def test_checkpoint_that_only_worker_0_has_gives_warning(machines):
+def test_file_of_earlier_run_in_own_project_gives_warning_once_deleted_on_first(machines):
     machines.start_run(is_main_second=True)
-    write(machines.second / "last.pt", "weights")
-    machines.other.record_save(machines.second / "last.pt")
-    machines.barrier()
+    machines.save_on_second("last.pt", "weights")
+    machines.end_run()
     (machines.first / "../../logs/saved-files.log").unlink()
     machines.start_run()
-    machines.read("last.pt")
-    assert machines.warnings == ["warning: node7 loads last.pt, which the other machines do not get"]
-    write(machines.first / "last.pt", "weights")
-    machines.start_run()
     assert (machines.read("last.pt"), machines.warnings) == ("weights", [])
+    (machines.first / "last.pt").unlink()
+    machines.start_run()
+    assert (machines.read("last.pt"), machines.warnings) == (
+        "weights",
+        ["warning: node7 reads last.pt of an earlier run"],
+    )
 
 
 def test_files_arrive_without_writable_cache(machines, tmp_path, monkeypatch):

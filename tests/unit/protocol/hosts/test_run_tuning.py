@@ -178,8 +178,9 @@ def test_slower_machine_gets_smaller_batches_if_that_beats_waiting(run: RunMeasu
     assert (change and change.kind) == kind
 
 
-def test_download_that_other_downloads_crowd_out_changes_nothing() -> None:
-    assert choose_tuning(cluster((3, None, None, None), (95, 60, 33, 2), has_hub=True), LIMITS, START) is None
+@pytest.mark.parametrize("megabits", [(95, 60, 33, 2), (7.5, 7.5, 95, 95)])
+def test_download_that_other_downloads_crowd_out_changes_nothing(megabits: tuple[float, ...]) -> None:
+    assert choose_tuning(cluster((3, None, None, None), megabits, has_hub=True), LIMITS, START) is None
 
 
 @pytest.mark.parametrize(

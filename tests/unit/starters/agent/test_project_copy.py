@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -24,7 +25,8 @@ def work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def describe(*sources: str, args: tuple[str, ...] = (), roles: dict[Path, PathRole] | None = None) -> Project:
     role_by_path = {str(path): role for path, role in (roles or {}).items()}
-    return describe_project(sources, args, FilePlan({}, role_by_path, (), (), True))
+    paths = frozenset(map(os.path.abspath, sources))
+    return describe_project(sources, args, FilePlan({}, role_by_path, (), (), True, paths, dict.fromkeys(paths, False)))
 
 
 def test_machine_with_same_sources_needs_no_copy(work: Path) -> None:

@@ -262,6 +262,30 @@ def test_costly_copy_is_postponed_until_handover_only_if_standby_has_last_averag
     assert file_contents(CheckpointStore(standby).load().path) == file_contents(last)
 
 
+@pytest.mark.parametrize(("is_resumed", "expected"), [(False, [0]), (True, [20])])
+def test_copy_waits_until_steps_outweigh_cpu_time_except_after_resume(
+    tmp_path: Path, is_resumed: bool, expected: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, standby = run(LocalRunPaths(tmp_path, tmp_path / "train.py")), tmp_path / "standby"
+    standby.mkdir()
+    if is_resumed:
+        save_with_frozen_base(source, 2)
+    monkeypatch.setattr("paceline.core.checkpoint.checkpoint_schedule._COPY_BYTES_PER_CORE_S", 1.0)
+    monkeypatch.setattr("paceline.starters.copies.run_replication._SEND_INTERVAL_S", 0.01)
+    monkeypatch.setattr(TransferThrottle, "is_due", True)
+    rounds, saved = SimpleQueue[None](), list[int]()
+    monkeypatch.setattr(ReplicaSender, "_send_variables", lambda _: rounds.put(None))
+    job = Job(name="test", pace=parse_pace("overlap:4"), script_kind="ddp")
+    with sender_to_standby(source, standby, job, saved, print):
+        for step in (0, 0, 4, 0, 0):
+            if step:
+                save_with_frozen_base(source, step)
+            while not rounds.empty():
+                rounds.get()
+            rounds.get(timeout=WAIT_S)
+        assert saved == expected
+
+
 @pytest.mark.parametrize("copy_s", [0.1, 3.0, 30.0, 600.0])
 def test_postponed_copies_keep_to_fraction_from_start_and_still_happen(copy_s: float) -> None:
     """A checkpoint is saved each minute."""

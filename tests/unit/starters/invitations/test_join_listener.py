@@ -6,12 +6,14 @@ import socket
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace as replace_fields
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from paceline.cli.main import run_command_line
 from paceline.config import Job
+from paceline.core.process.machine_directories import find_writable_cache
 from paceline.core.process.process_config import encode_job
 from paceline.errors import ConfigError
 from paceline.network.job_key import JobKey
@@ -79,6 +81,7 @@ def test_invitation_buys_one_machine_a_key_until_that_is_revoked(inviter):
     with pytest.raises(ConfigError, match="does not allow"):
         laptop.get_ticket(1)
     laptop.accept_invitation()
+    assert [path.stat().st_mode & 0o777 for path in Path(find_writable_cache()).glob(".keys/*")] == [0o600]
     with pytest.raises(ConfigError, match="used already"):
         inviter.client_on("thief", invitation).get_offer()
     with pytest.raises(RunUnavailableError, match="room for only 3"):
