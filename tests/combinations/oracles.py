@@ -22,7 +22,7 @@ Results = dict[tuple[int, int], dict[str, Any]]  # by rank and fold
 
 
 def is_repeatable(row: Row) -> bool:
-    """True if the run must end with the results of an undisturbed one (faults.md, torchrun-scripts.md)."""
+    """True if the run must end with the results of an undisturbed one (faults.md, unchanged-scripts.md)."""
     if "per_step" in row:
         return True
     if row & {"balance", "codec", *SCALINGS}:
