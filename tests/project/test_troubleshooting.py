@@ -17,7 +17,8 @@ _TABLE = re.compile(r"^\| (?:The message contains|消息) \|.*\n\|[-|]+\|\n((?:\
 def quoted_messages(page: str) -> list[str]:
     """Returns the messages in the first column of the page's tables."""
     text = (readme.ROOT / "docs" / page).read_text(encoding="utf-8")
-    return [row.split("`")[1] for table in _TABLE.findall(text) for row in table.splitlines()]
+    cells = [row.split("|")[1] for table in _TABLE.findall(text) for row in table.splitlines()]
+    return [message for cell in cells for message in re.findall(r"`([^`]+)`", cell)]
 
 
 QUOTED, QUOTED_IN_CHINESE = quoted_messages("troubleshooting.md"), quoted_messages("zh/troubleshooting.md")
@@ -44,6 +45,10 @@ def test_both_pages_quote_messages_once() -> None:
     assert QUOTED_IN_CHINESE
     for page in (QUOTED, QUOTED_IN_CHINESE):
         assert len(set(page)) == len(page)
+
+
+def test_english_page_has_every_message_of_chinese_page() -> None:
+    assert set(QUOTED_IN_CHINESE) <= set(QUOTED)
 
 
 @pytest.mark.slow
