@@ -79,7 +79,7 @@ for _ in range(args.epochs):
 if run.is_main:
     with torch.no_grad():
         held_out = float(loss_per_byte(model, windows[torch.linspace(cut, len(windows) - 1, 128).long()]))
-        print(f"held-out loss: {held_out:.3f}, as if guessing among {math.exp(held_out):.0f} bytes; at first, 256")
+        print(f"held-out loss: {held_out:.3f}, perplexity {math.exp(held_out):.0f}, down from 256")
         written = torch.tensor([list(b"def ")])
         for _ in range(args.write):
             likely = (model(written[:, -CONTEXT:])[:, -1] / 0.7).softmax(1)

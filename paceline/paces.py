@@ -265,8 +265,8 @@ def parse_pace(text: str) -> Pace:
         arguments = [joined[2], *arguments]
     close_matches = difflib.get_close_matches(mode, _EXAMPLES, n=1)
     raise UsageError(
-        f"unknown pace {text!r}",
-        why=f"the paces are {', '.join(PACE_FORMATS)}",
+        f"unknown synchronization mode {text!r}",
+        why=f"the modes are {', '.join(PACE_FORMATS)}",
         fix="" if close_matches else "sync (default), quorum:2, bounded:4, async or local:16",
         options={"pace": ":".join([close_matches[0], *arguments])} if close_matches else {},
     )

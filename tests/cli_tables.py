@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from paceline.cli.parsing.command_line import FORMER_FLAGS, OPTION_ALIASES
-from paceline.cli.parsing.command_table import COMMANDS
+from paceline.cli.parsing.command_table import COMMAND_GROUPS, COMMANDS
 from paceline.cli.parsing.options import (
     OUTPUT_SWITCHES,
     env_var_name,
@@ -22,6 +22,13 @@ PAGE = ROOT / "docs" / "cli.md"
 Rows = Iterable[tuple[str, ...]]
 
 _RUN_OPTIONS = COMMANDS["run"].options
+_COMMANDS_IN_HELP_ORDER = {
+    name: command
+    for group in COMMAND_GROUPS.values()
+    for first_word in group
+    for name, command in COMMANDS.items()
+    if name.partition(" ")[0] == first_word
+}
 _SECTION_OF_GROUP = {"Restarted scripts": "Checkpoints and failures"}  # other groups have sections of their own
 _COMMANDS_IN_WORDS = {"--run-dir DIR": "all that read runs", "--json": "all that print a table"}
 
@@ -49,7 +56,7 @@ def _replace_rows(page: str, heading: str, first_column: str, rows: Rows) -> str
 
 
 def _command_rows() -> Iterator[tuple[str, ...]]:
-    for name, command in COMMANDS.items():
+    for name, command in _COMMANDS_IN_HELP_ORDER.items():
         if command.usage != "COMMAND":
             yield f"`{name} {command.usage.splitlines()[0]}`", command.summary
 
@@ -57,8 +64,8 @@ def _command_rows() -> Iterator[tuple[str, ...]]:
 def _command_flag_rows() -> Iterator[tuple[str, ...]]:
     """Yields the flags that ``paceline run`` does not have, or that mean something else there."""
     commands_by_flag = defaultdict[tuple[str, str], list[str]](list)
-    for name, command in COMMANDS.items():
-        if name not in ("", "resume"):  # resume has the options of run, without their defaults
+    for name, command in _COMMANDS_IN_HELP_ORDER.items():
+        if name != "resume":  # resume has the options of run, without their defaults
             for flag in option_descriptions(command.options).items():
                 commands_by_flag[flag].append(f"`{name}`")
     for (label, text), names in commands_by_flag.items():

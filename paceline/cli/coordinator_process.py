@@ -353,12 +353,16 @@ def _no_worker_hosts_error(hosts: Sequence[int], num_server_hosts: int) -> Usage
     """
     option_value = "own" if num_server_hosts == 1 else f"own:{num_server_hosts}"
     hosts_text = (
-        "the servers' host" if num_server_hosts == 1 else "one host" if len(hosts) == 1 else f"{len(hosts)} hosts"
+        "the servers' machine"
+        if num_server_hosts == 1
+        else "one machine"
+        if len(hosts) == 1
+        else f"{len(hosts)} machines"
     )
     return UsageError(
-        f"server-hosts is {option_value}, and all {sum(hosts)} processes are on {hosts_text}: no host is left for "
+        f"server-hosts is {option_value}, and all {sum(hosts)} processes are on {hosts_text}: no machine is left for "
         f"workers",
-        fix=f"start torchrun on {num_server_hosts + 1} hosts or more, with --nnodes N",
+        fix=f"start torchrun on {num_server_hosts + 1} machines or more, with --nnodes N",
     )
 
 
@@ -370,7 +374,7 @@ def _check_server_hosts_have_ranks(job: Job, hosts: Sequence[int]) -> None:
         if hosts[host] < needed:
             processes_text = "1 process" if hosts[host] == 1 else f"{hosts[host]} processes"
             raise UsageError(
-                f"host {host} needs {needed} processes for its servers, and has {processes_text}",
-                why=f"{job.servers} servers are spread over {job.server_hosts} hosts",
+                f"machine {host} needs {needed} processes for its servers, and has {processes_text}",
+                why=f"{job.servers} servers are spread over {job.server_hosts} machines",
                 fix=f"--nproc-per-node {needed} there; or PACELINE_SERVERS={job.server_hosts}",
             )

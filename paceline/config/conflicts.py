@@ -33,8 +33,8 @@ def _check_pace(job: JobView) -> None:
     staleness_options = {"staleness-damping": job.staleness_damping, "compensate": job.compensate is not None}
     for name, is_set in staleness_options.items():
         if is_set and not pace.applies_on_arrival:
-            what = f"{name} is for paces bounded and async; the pace is {pace}"
-            why = "at the other paces no gradient is stale"
+            what = f"{name} is for the modes bounded and async; the mode is {pace}"
+            why = "in the other modes, no gradient is stale"
             raise UsageError(what, why=why, options={"pace": "bounded:4"})
 
 
@@ -74,7 +74,7 @@ def _check_servers(job: JobView) -> None:
         )
     if hosts > job.servers:
         count_phrase = "is 1 server" if job.servers == 1 else f"are {job.servers} servers"
-        what = f"server-hosts is {text}, and there {count_phrase}: each host needs one"
+        what = f"server-hosts is {text}, and there {count_phrase}: each machine needs one"
         raise UsageError(what, options={"servers": hosts})
     if (conflict := server_sharding_conflict(job)) is not None:
         raise conflict
@@ -82,7 +82,7 @@ def _check_servers(job: JobView) -> None:
 
 def server_sharding_conflict(job: JobView) -> UsageError | None:
     """Returns an error that says why the parameter servers cannot be on several machines; None if they can."""
-    hosts = f"{job.server_hosts or 'several'} hosts"
+    hosts = f"{job.server_hosts or 'several'} machines"
     pace = job.pace
     if job.max_servers is not None and job.max_servers > job.servers:
         return UsageError(
@@ -143,7 +143,7 @@ def _check_open(job: JobView) -> None:
     num_machines = job.min_hosts or 2
     if job.is_ddp_script and job.workers < max(num_machines, 2):
         what = f"the run has {job.workers} of the {max(num_machines, 2)} workers that its machines need"
-        why = "a script for torchrun cannot add workers; they move to the machines that join"
+        why = "an unchanged script cannot add workers; its workers move to the machines that join"
         raise UsageError(what, why=why, options={"workers": max(num_machines, 4)})
     if not job.is_ddp_script and job.worker_limit < max(num_machines, job.workers + 1):
         what = f"max-workers is {job.worker_limit}, which leaves no room for the machines that join"
@@ -218,7 +218,7 @@ def _check_speed_options(job: JobView) -> None:
         raise UsageError("adapt has servers, and the run has none", options={"servers": 1})
     if "pace" in job.adapts and not (job.pace.bound or (job.pace.averages_parameters and not job.pace.num_fragments)):
         why = "only S of bounded:S, from 1 on, and H of local:H can change during a run"
-        raise UsageError(f"adapt has pace, and the pace is {job.pace}", why=why, options={"pace": "bounded:4"})
+        raise UsageError(f"adapt has pace, and the mode is {job.pace}", why=why, options={"pace": "bounded:4"})
     if job.profile and job.stages > 1:
         why = "the processes of a pipeline are not profiled"
         raise UsageError(f"profile does not work with layout {job.layout}", why=why, options={"layout": "none"})
@@ -247,7 +247,7 @@ def _check_batches_per_step(job: JobView) -> None:
         return
     name = "audit" if job.audit else "batches-per-step"
     for option, is_set, suggestion, why in (
-        ("pace", not isinstance(job.pace, Sync), "sync", "only at sync, a step waits for all its batches"),
+        ("pace", not isinstance(job.pace, Sync), "sync", "only in sync mode does a step wait for all its batches"),
         ("data", job.data != "shared", "shared", "any worker must be able to read any batch"),
         ("assign", job.assign != "round_robin", "round_robin", "a step has the next batches of one order"),
         ("balance", job.balance, False, "faster workers take more of a step's batches anyway"),
@@ -268,7 +268,7 @@ def balance_conflict(job: JobView) -> UsageError | None:
     """Returns an error if ``--balance`` (slower workers get smaller parts of each batch) conflicts with another option,
     else None."""
     for option, is_set, suggestion, why in (
-        ("pace", not job.pace.is_synchronous, "sync", "at this pace, an update does not wait for the slowest worker"),
+        ("pace", not job.pace.is_synchronous, "sync", "in this mode, an update does not wait for the slowest worker"),
         ("data", job.data != "shared", "shared", "it divides batches that all workers can read"),
         ("assign", job.assign != "round_robin", "round_robin", "it needs round-robin assignment of batches"),
         ("layout", job.stages > 1, "none", "the speed of pipeline stages is not measured"),

@@ -21,7 +21,7 @@ DDP_SCRIPT_LABELS = {
 UNEXPECTED_INIT_MESSAGE = "the script calls paceline.init, but was started as a script without paceline"
 DIVIDES_DATA = "the script divides its data among the ranks itself"
 FIXED_WORLD_SIZE_REASON = "the script divides its data by WORLD_SIZE, so the number of workers cannot change"
-ALL_RANKS_STEP = "all ranks of the script take their steps together: the paces sync, local:H and overlap:H work"
+ALL_RANKS_STEP = "all ranks of the script take their steps together: the modes sync, local:H and overlap:H work"
 OWN_OPTIMIZER = "each rank of the script has the whole model and its optimizer"
 OWN_EPOCHS = "the script counts its epochs itself; --steps and --until-loss work"
 OWN_WEIGHTS = "the script loads and saves its weights itself"
@@ -63,7 +63,7 @@ def check_torch_group_settings(job: JobView, declarations: Mapping[str, Option])
     """Raises UsageError for the first setting that does not work on torch's process groups."""
     settings = vars(job)
     if not job.is_ddp_script:
-        raise UsageError("--process-groups torch is for scripts without run.wrap", options={"process_groups": None})
+        raise UsageError("--process-groups torch is for unchanged scripts", options={"process_groups": None})
     if job.engine not in ("local", "ssh"):
         what = f"torch's process groups do not work in a run that {job.engine} starts"
         raise UsageError(what, fix="paceline run --hosts localhost,ADDRESS --trust-network SCRIPT")

@@ -176,7 +176,7 @@ class Job:
     # fmt: off
     workers: int = Option(
         "--workers, -n N", integer(1, MAX_WORKERS), HelpGroup.COMMON, position=1,
-        help="number of worker processes; with `paceline run` also auto: the best, measured",
+        help="number of worker processes; `paceline run` also takes auto, which measures the best number",
         may_follow_script=True, identifies_job=False, plan_baseline=1,
         instead_of_init="paceline run --workers 4 SCRIPT",
     ).with_default(2)
@@ -189,37 +189,38 @@ class Job:
     ).with_default(0)
     max_workers: int | None = Option(
         "--max-workers N", integer("workers", MAX_WORKERS), HelpGroup.SCALING,
-        help="limit for `paceline scale`",
+        help="largest number of workers that the run can grow to",
         default_help="2 x workers, at least 8",
         may_follow_script=True, identifies_job=False, plan_baseline=None,
         needs_wrap=FIXED_WORLD_SIZE_REASON, works_without_wrap=lambda job: job.max_workers == job.workers,
     ).with_default(None)
     max_servers: int | None = Option(
         "--max-servers K", SERVER_LIMIT, HelpGroup.SCALING,
-        help="limit for `paceline scale --servers`",
+        help="largest number of parameter servers that the run can grow to",
         default_help="2 x servers",
         may_follow_script=True, identifies_job=False, plan_baseline=None,
         needs_wrap=OWN_OPTIMIZER,
     ).with_default(None)
     pace: Pace = Option(  # noqa: RUF009 - immutable
-        "--pace MODE", ValueType(parse_pace, "a pace", "sync"), HelpGroup.COMMON, position=2,
+        "--pace MODE", ValueType(parse_pace, "a synchronization mode", "sync"), HelpGroup.COMMON, position=2,
         help="synchronization mode: sync, quorum:K (first K gradients), bounded:S (at most S steps apart), async, "
         "async:H, local:H (average every H steps), local:H:nesterov (DiLoCo), "
-        "overlap:H (average while computing), auto (chosen by a short trial run)",
+        "overlap:H (average while computing), auto (chosen from measured speeds; with --hosts or --open, adjusted "
+        "during the run)",
         may_follow_script=True, plan_baseline=Sync(),
         needs_wrap=ALL_RANKS_STEP, works_without_wrap=lambda job: job.pace.averages_parameters,
     ).with_default(Sync())
     layout: str = Option(
-        "--layout HOW", parsed_by(parse_layout), HelpGroup.TUNING, position=1,
-        help="pipeline:S splits each worker's model by layers over S processes; pipeline:S:M uses M micro-batches, "
-        "otherwise up to 4",
+        "--layout HOW", parsed_by(parse_layout), HelpGroup.FURTHER, position=1,
+        help="pipeline:S splits each worker's model by layers over S processes; pipeline:S:M also sets the number of "
+        "micro-batches, which is otherwise at most 4",
         plan_baseline="none",
         needs_wrap=OWN_OPTIMIZER,
     ).with_default("none")
     assign: str | None = Option(
         "--assign HOW", one_of(ASSIGN_MODES), HelpGroup.DATA,
         help=f"how samples are divided among workers: {', '.join(ASSIGN_MODES)}",
-        default_help="lease at bounded and async, else round_robin",
+        default_help="lease in bounded and async modes, else round_robin",
         may_follow_script=True, plan_baseline=None,
         needs_wrap=DIVIDES_DATA, works_without_wrap=lambda job: job.assign == "round_robin",
     ).with_default(None)
@@ -237,13 +238,13 @@ class Job:
     ).with_default("local")
     hosts: str | None = Option(
         "--hosts LIST", ValueType(str, "a list of machines", "localhost,10.0.0.7"), HelpGroup.MACHINES, position=1,
-        help="start a worker on each of these machines over SSH: localhost,10.0.0.7; HOST:N starts N there",
+        help="start a worker on each of these machines over SSH: localhost,10.0.0.7; HOST:N starts N workers there",
         may_follow_script=True, identifies_job=False,
         instead_of_init="paceline run --hosts localhost,ADDRESS SCRIPT",
     ).with_default(None)
     standby: str | None = Option(
         "--standby WHO", one_of(STANDBY_MODES), HelpGroup.MACHINES, position=2,
-        help="with --hosts, auto: the next machine continues the run if this one is lost; none: nobody does",
+        help="which machine of --hosts continues the run if this one is lost: auto (the next one) or none",
         default_help="auto",
         identifies_job=False, needs_several_hosts=True,
     ).with_default(None)
@@ -274,14 +275,14 @@ class Job:
         needs_wrap=OWN_WEIGHTS,
     ).with_default(None)
     apart: str | None = Option(
-        "--local-parties NAMES", TEXT, HelpGroup.DATA,
-        help="tables in run.columns that are each read by a separate process: weather,airport",
+        "--local-parties NAMES", TEXT, HelpGroup.FURTHER,
+        help="read each of these tables of run.columns in a separate process: weather,airport",
         is_repeatable=True,
         needs_wrap=NEEDS_COLUMNS,
         instead_of_init="paceline run --local-parties NAMES SCRIPT",
     ).with_default(None)
     party: str | None = Option(
-        "--party NAME=KEY", TEXT, HelpGroup.DATA,
+        "--party NAME=KEY", TEXT, HelpGroup.FURTHER,
         help="train with another data owner, who has table NAME and the same key file KEY (see paceline join); for "
         "several: A=KEY,B=KEY",
         default_help="",
@@ -297,8 +298,9 @@ class Job:
     ).with_default(None)
     port: int = Option(
         "--port N", integer(0, 2**16 - 1), HelpGroup.MACHINES,
-        help="the only port of each machine with --hosts; else the first of one port for each worker",
-        default_help="any free",
+        help="port to listen on: with --hosts or --open, a machine needs only this one; otherwise each worker needs "
+        "one, from N upward",
+        default_help="any free port; 29500 with --open",
         identifies_job=False, needs_several_hosts=True,
     ).with_default(0)
     insecure: bool = Option(
@@ -314,7 +316,8 @@ class Job:
     ).with_default(False)
     server_hosts: int = Option(
         "--server-hosts N", SERVER_HOSTS, HelpGroup.MACHINES,
-        help="number of machines for the parameter servers; own or own:N: 1 or N machines without workers",
+        help="number of machines for the parameter servers; own gives them a machine without workers, and own:N gives "
+        "them N such machines",
         default_help="one per server with Ray, else 1",
         may_follow_script=True, identifies_job=False,
         needs_wrap=OWN_OPTIMIZER, works_without_wrap=lambda job: job.server_hosts == 1,
@@ -334,7 +337,7 @@ class Job:
         "--compensate LAMBDA",
         number(f"a number from 0 to {MAX_COMPENSATION:g}", lambda x: 0 <= x <= MAX_COMPENSATION, DEFAULT_COMPENSATION),
         HelpGroup.TUNING,
-        help="correct stale gradients by delay compensation; the paper uses 0.04 (bounded, async)",
+        help="correct stale gradients by delay compensation; its authors use 0.04 (bounded, async)",
         default_help="off",
         plan_baseline=None,
         needs_wrap=ALL_RANKS_STEP,
@@ -353,13 +356,14 @@ class Job:
     ).with_default(False)
     split_batches: bool = Option(
         "--split-batches", SWITCH, HelpGroup.TUNING, position=5,
-        help="divide each batch of the script among the workers: steps, schedules and the result are those of one "
-        "process (sync)",
+        help="divide each of the script's batches among the workers, so that the steps, the schedules and the result "
+        "match one process (sync)",
         needs_wrap=DIVIDES_DATA,
     ).with_default(False)
     check_first_step: str = Option(
         "--check-first-step HOW", one_of(FIRST_STEP_CHECK_MODES), HelpGroup.TUNING, position=8,
-        help="if several workers will not train as one process: warn, error (end the run) or off",
+        help="what to do if the workers' first gradient differs from that of one process: warn, error (end the run) or "
+        "off",
         identifies_job=False,
         needs_wrap="the check compares with one process, and the script needs all ranks",
         works_without_wrap=lambda job: job.check_first_step == "off",
@@ -369,13 +373,14 @@ class Job:
         help="slow down worker W to 1/N of its speed, to try out unequal workers: 1:3x",
     ).with_default(None)
     codec: str = Option(
-        "--codec HOW", one_of(CODECS), HelpGroup.MACHINES, position=6,
-        help=f"compress gradients between machines: {', '.join(CODECS)}; auto: the mildest that is fast enough",
+        "--codec HOW", one_of(CODECS), HelpGroup.MACHINES, position=1.7,
+        help=f"compress gradients between machines: {', '.join(CODECS)}; auto compresses only as much as the network "
+        "requires",
         needs_several_hosts=True,
     ).with_default("none")
     restarts: int = Option(
         "--restarts N", integer(0), HelpGroup.FAILURES,
-        help="replace a worker that dies, at most N times in a row without progress",
+        help="replace a worker that crashes, at most N times in a row without progress",
         identifies_job=False, plan_baseline=0,
     ).with_default(3)
     min_workers: int | None = Option(
@@ -392,14 +397,15 @@ class Job:
     ).with_default(600.0)
     checkpoint_every: int | str | None = Option(
         "--checkpoint-every N", STEPS_OR_DURATION, HelpGroup.FAILURES, position=1,
-        help="save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at a signal",
+        help="save a checkpoint every N steps, or at an interval such as 30s, 5m or 2h; never: only on a signal such "
+        "as Ctrl-C",
         default_help="every 1 to 30 minutes",
         identifies_job=False, plan_baseline=NEVER,
     ).with_default(None)
     keep: int = Option(
         "--keep-checkpoints N", integer(1), HelpGroup.FAILURES, position=2,
         help="number of checkpoints to keep, also when the run is done",
-        default_help="2 while it trains",
+        default_help="2, until the run is done",
         identifies_job=False,
     ).with_default(_DEFAULT_KEEP)
     threads: int | None = Option(
@@ -433,7 +439,7 @@ class Job:
     ).with_default(None)
     patience: int | None = Option(
         "--patience N", integer(1), HelpGroup.STOPPING,
-        help="stop after N loss checks without improvement, one every 100 steps and after each epoch",
+        help="stop after N loss checks without improvement; the loss is checked every 100 steps and after each epoch",
         default_help="off",
         plan_baseline=None,
         needs_wrap=OWN_EPOCHS,
@@ -445,7 +451,7 @@ class Job:
     ).with_default(Path("runs"))
     track: str | None = Option(
         "--track NAMES", several_of(TRACKERS), HelpGroup.OUTPUT,
-        help=f"send the loss, the speed and what run.log gets to {', '.join(TRACKERS)}; separate several by commas",
+        help=f"send the loss, the speed and the values of run.log to {', '.join(TRACKERS)}; separate several by commas",
         identifies_job=False,
     ).with_default(None)
     watch_gradients: int | None = Option(
@@ -463,8 +469,8 @@ class Job:
     ).with_default(0)
     adapt: str | None = Option(
         "--adapt NUMBERS", parsed_by(parse_adapt), HelpGroup.SCALING, position=2,
-        help="what may change during the run to make it faster: workers, servers, pace (S of bounded:S, H of "
-        "local:H); separate several by commas; workers:8 means at most 8",
+        help="let paceline adjust these numbers during the run, to make it faster: workers, servers, pace (S of "
+        "bounded:S, H of local:H); separate several by commas; workers:8 means at most 8",
         default_help="workers with --workers auto",
         identifies_job=False, plan_baseline=None,
         needs_wrap=FIXED_WORLD_SIZE_REASON, works_without_wrap=lambda job: job.adapt == "",
@@ -472,34 +478,33 @@ class Job:
     ).with_default(None)
     batches_per_step: int | None = Option(
         "--batches-per-step V", integer(1, MAX_BATCHES_PER_STEP), HelpGroup.TUNING, position=6,
-        help="make each step of V batches, whichever workers compute them: the weights are bitwise identical with any "
-        "number of workers (sync)",
-        default_help="one batch of each worker",
+        help="use V batches per step, so that the weights are bitwise identical with any number of workers (sync)",
+        default_help="one batch per worker",
         needs_wrap=DIVIDES_DATA,
     ).with_default(None)
     audit: float = Option(
         "--audit SHARE", FRACTION, HelpGroup.TUNING, position=7,
-        help="in this fraction of the steps, let a second worker compute a batch again, and name a worker that "
-        "computes wrongly: 0.01 (sync)",
+        help="detect faulty workers: in this fraction of the steps, such as 0.01, a second worker recomputes a batch "
+        "(sync)",
         identifies_job=False, plan_baseline=0.0,
         needs_wrap=DIVIDES_DATA,
     ).with_default(0.0)
     save_variables: int = Option(
         "--save-variables MB", integer(0, MAX_VARIABLES_MB), HelpGroup.RESTARTS,
-        help="restore up to MB megabytes of the script's variables, plus 8 times the model, after a failure or a "
-        "resume; 0: none",
+        help="restore the script's variables after a crash or a resume, up to MB megabytes plus 8 times the model's "
+        "size; 0 restores none",
         identifies_job=False,
         needs_wrap="a replaced or resumed worker continues from the script's saved variables",
         works_without_wrap=lambda job: job.save_variables != 0,
     ).with_default(256)
     allow_changes: bool = Option(
         "--allow-changes", SWITCH, HelpGroup.RESTARTS,
-        help="resume although the data or the job differs from the checkpoint's in a way that may spoil the result",
+        help="resume even if the data or the job has changed since the checkpoint, which may spoil the result",
         identifies_job=False,
     ).with_default(False)
     script_kind: str | None = Option(
         "--script-kind KIND", one_of(SCRIPT_KINDS), HelpGroup.TORCHRUN,
-        help=f"how the script is distributed: {', '.join(SCRIPT_KINDS)}; wrap means by run.wrap",
+        help=f"how the script is distributed: {', '.join(SCRIPT_KINDS)}; wrap is a script with run.wrap",
         default_help="detected from its imports",
         identifies_job=False,
         instead_of_init="paceline run --script-kind wrap SCRIPT",
@@ -515,15 +520,15 @@ class Job:
         identifies_job=False,
     ).with_default(None)
     embedding_memory: str | None = Option(
-        "--embedding-memory SIZE", SIZE, HelpGroup.SCALING,
+        "--embedding-memory SIZE", SIZE, HelpGroup.FURTHER, position=3,
         help="memory of each machine for the rows of paceline.Embedding, such as 8GB; other rows are on disk",
         default_help="half of the free memory",
         identifies_job=False,
     ).with_default(None)
     scale_lr: str | float | None = Option(
         "--scale-lr HOW", LR_SCALE, HelpGroup.TUNING, position=0,
-        help="multiply the learning rates, if they are made for one worker: auto (by 1 to the number of workers, "
-        "measured), sqrt or linear (of that number), or a number (sync, local, overlap)",
+        help="scale learning rates that were tuned for one worker: linear multiplies them by the number of workers n, "
+        "sqrt by its square root, auto by a measured factor from 1 to n; or give the factor (sync, local, overlap)",
         default_help="off",
         plan_baseline=None,
     ).with_default(None)
@@ -541,8 +546,8 @@ class Job:
     ).with_default(())
     include_files: tuple[str, ...] = Option(
         "--include-files PATH", PATHS, HelpGroup.MACHINES,
-        help="copy this file or directory to the other machines, at any size, and use it in place of their own "
-        "(repeatable)",
+        help="copy this file or directory to the other machines, whatever its size, and use it instead of their own "
+        "version (repeatable)",
         default_help="none",
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --include-files PATH SCRIPT",
@@ -582,8 +587,8 @@ class Job:
     ).with_default(None)
     process_groups: str | None = Option(
         "--process-groups WHOSE", one_of(("paceline", "torch")), HelpGroup.TORCHRUN,
-        help="paceline: a dead rank is replaced alone; torch: FSDP and the like work, and all ranks restart together "
-        "(beta)",
+        help="whose process groups the script uses: paceline (only a crashed rank restarts) or torch (FSDP works, but "
+        "all ranks restart after a crash; beta)",
         default_help="torch if the script needs them",
         identifies_job=False,
         instead_of_init="paceline run --process-groups torch SCRIPT",
@@ -595,9 +600,9 @@ class Job:
         instead_of_init="paceline run --hosts localhost,ADDRESS --trust-network SCRIPT",
     ).with_default(False)
     kv_cache: str | None = Option(
-        "--kv-cache WHETHER", one_of(("on", "off")), HelpGroup.TUNING,
-        help="with --layout, on: models of Transformers fill their key-value cache, so their attention layers stay in "
-        "the worker; off: a script that needs this fails",
+        "--kv-cache WHETHER", one_of(("on", "off")), HelpGroup.FURTHER, position=2,
+        help="whether Transformers models fill their key-value cache with --layout: on (their attention layers stay in "
+        "the worker) or off (a script that needs the cache fails)",
         default_help="on if the script needs it",
         identifies_job=False,
     ).with_default(None)

@@ -18,7 +18,7 @@ MAX_POSITIONS = 32  # older positions are forgotten: a worker that reports so la
 _WHY_AND_FIX_BY_KIND = {
     "weights": (
         "a script changes them by values of its own, or paceline has a bug",
-        "make the same change on all workers, at --pace sync; if the script makes none, please report this",
+        "make the same change on all workers, with --pace sync; if the script makes none, please report this",
     ),
     "frozen weights": (
         "no wrapped optimizer trains them, so each worker has what its own script has made of them",

@@ -156,7 +156,7 @@ def format_recommendation(comparison: RunComparison) -> str:
         also = f"; use {sync_configs[0]}, whose result does not depend on timing" if sync_configs else ""
         return f"no clear winner: {', '.join(tied[:-1])} and {tied[-1]} reach {loss} in about the same time{also}"
     speedup = fmean(times[other_configs[0]]) / max(fmean(times[best]), 1e-9)
-    result = f"reached {loss} {speedup:.1f} times as fast as {other_configs[0]}, the second best"
+    result = f"reached {loss} {speedup:.1f}× faster than {other_configs[0]}, the second best"
     if min(map(len, times.values())) < 2:
         return f"no recommendation from one seed: {best} {result}; confirm that with paceline compare --seeds 3"
     return f"use {best}: it {result}"
@@ -177,14 +177,14 @@ def list_caveats(comparison: RunComparison) -> list[str]:
             caveats.append("with --batches-per-step, the number of workers changes only the speed, not the weights")
     elif len({1 if parse_pace(info.pace).applies_on_arrival else info.workers for info in infos}) > 1:
         caveats.append(
-            "async and bounded update the model after each batch, other paces after a batch of each worker; "
+            "async and bounded update the model after each batch, other modes after a batch of each worker; "
             "to get as many updates there, divide batch_size by the number of workers"
         )
     for name, (first, *other_curves) in comparison.curves_by_config.items():
         if other_curves and all(
             np.array_equal(first.smoothed_loss, other.smoothed_loss, equal_nan=True) for other in other_curves
         ):
-            caveats.append(f"all seeds gave the same losses at {name}: the script seems to set its own seed")
+            caveats.append(f"all seeds gave the same losses with {name}: the script seems to set its own seed")
     return caveats
 
 

@@ -51,7 +51,7 @@ from paceline.system.prctl import die_with_parent, set_process_name
 _READ_CHUNK_BYTES = 1 << 15
 _TAIL_BYTES = 2000  # of the output that an error shows
 _FINAL_FLUSH_TIMEOUT_S = 2.0  # time limit for sending the last output
-_LOCAL_DATA_REASON = "with --data own, or without run.wrap, a run keeps only its modules as they were"
+_LOCAL_DATA_REASON = "with --data own or an unchanged script, a run keeps only its modules as they were"
 
 
 def main(

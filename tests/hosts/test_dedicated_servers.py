@@ -213,5 +213,5 @@ def test_no_workers_error_reaches_all_processes(runner: Runner, hosts: tuple[Hos
     first, second = start(runner, (hosts[0], hosts[0]), "forever.py")
     peer_result, ended = second.end(), first.end()
     assert (ended.code, peer_result.code) == (1, 1)
-    assert "server-hosts is own, and all 2 processes are on the servers' host" in ended.err
+    assert "server-hosts is own, and all 2 processes are on the servers' machine" in ended.err
     assert "rank 0 could not start the run" in peer_result.err

@@ -57,7 +57,7 @@ def run_on_nodes(runner: Runner, nodes: tuple[Host, ...], **variables: str) -> C
 @pytest.mark.slow
 def test_averages_overlap_through_first_host(runner: Runner, nodes: tuple[Host, ...]) -> None:
     ended = run_on_nodes(runner, nodes, PACELINE_PACE="overlap:4", PACELINE_CODEC="int8", PACELINE_STANDBY="none")
-    assert "the first machine's link carries all averages" in ended.out
+    assert "the first machine's link carries all averaging rounds" in ended.out
     assert "warning" not in ended.out + ended.err
     compressed_copies = 2 * 2 * NUM_STEPS / 4  # two hosts, two directions
     assert nodes[0].count_bytes() < (1.2 * compressed_copies * 17 / 64 + 2) * MODEL_BYTES

@@ -263,7 +263,7 @@ def test_machine_that_would_slow_run_down_reads_why_it_waits(start: Start) -> No
     running = run_open(machines, "--auto")
     machines.await_steps(0)
     joined = join(machines, 1)
-    joined.wait_for_output("this machine waits: it computes a step in")
+    joined.wait_for_output("this machine is paused: it computes a step in")
     machines.await_steps(0)
     assert {size for _, size in machines.steps(0)} == {16}
     (machines.shared_directory / "hurry").touch()
@@ -442,8 +442,8 @@ def test_auto_moves_rank_back_from_slow_machine(start: Start) -> None:
     shared = machines.shared_directory
     running = run_open(machines, "--auto", "--workers", "2")
     joined = join(machines, 1)
-    running.wait_for_output("auto  host1 waits: ")
-    joined.wait_for_output("this machine waits: ")
+    running.wait_for_output("auto  host1 is paused: ")
+    joined.wait_for_output("this machine is paused: ")
     running.wait_for_output(f"worker 1 moves from host1 to {FIRST}")
     (shared / "end").touch()
     ended = running.end()

@@ -232,5 +232,5 @@ def test_no_workers_error_reaches_all_processes(runner: Runner, hosts: tuple[Hos
     first, second = start(runner, hosts, "forever.py")
     peer_result, ended = second.end(), first.end()
     assert (ended.code, peer_result.code) == (1, 1)
-    assert "server-hosts is own:2, and all 2 processes are on 2 hosts: no host is left for workers" in ended.err
+    assert "server-hosts is own:2, and all 2 processes are on 2 machines: no machine is left for workers" in ended.err
     assert "rank 0 could not start the run" in peer_result.err

@@ -96,7 +96,7 @@ def test_open_run_starts_once_and_adapts_to_machines(start: Start) -> None:
     running.wait_for_output(f"({THIRD} has ")
     machines.await_steps(0, 1, 2, count=24)
     (shared / "slow-1").touch()
-    running.wait_for_output(f"{SECOND} waits: it computes a step in")
+    running.wait_for_output(f"{SECOND} is paused: it computes a step in")
     machines.wait(lambda: "computes a step" in machines.saved_table(1).members[1].wait_reason, "the reason")
     machines.await_steps(0, 2, count=24)
     assert sorted((shared / "starts").read_text()) == ["0", "1", "2"]
@@ -126,7 +126,7 @@ def test_resume_and_failover_keep_choosing(start: Start) -> None:
     machines.lose(0)
     machines.await_coordinator(1, 2)
     (shared / "slow-2").touch()
-    machines.wait(lambda: f"{THIRD} waits: it computes a step in" in machines.events(1), "the slow machine's wait")
+    machines.wait(lambda: f"{THIRD} is paused: it computes a step in" in machines.events(1), "the slow machine's wait")
     machines.await_steps(1)
 
 

@@ -185,7 +185,7 @@ MISUSES = {
         ["--pace", "quorum:3", "train.py"],
         "fix:   paceline run --workers 3 --json --pace quorum:3 train.py",
     ),
-    "damping at a pace without staleness": (["--staleness-damping", "train.py"], "is for paces bounded and async"),
+    "damping at a pace without staleness": (["--staleness-damping", "train.py"], "is for the modes bounded and async"),
     "a misspelt pace": (["--pace", "synk", "train.py"], "fix:   paceline run --json --pace sync train.py"),
     "no workers": (["--workers", "0", "train.py"], "workers is 0; it must be 1 or more"),
     "a word for a number": (["--workers", "two", "train.py"], "--workers is 'two'; it must be an integer"),

@@ -118,7 +118,7 @@ def test_mlp_matches_ddp(runner: Runner) -> None:
 @pytest.mark.long
 def test_transformer_runs_on_tiny_text(runner: Runner) -> None:
     ended = runner.paceline("run", "--json", str(EXAMPLES / "text.py"), "--samples", "64", "--write", "9")
-    (loss,) = printed_numbers(ended, r"held-out loss: (\S+), as if guessing among")
+    (loss,) = printed_numbers(ended, r"held-out loss: (\S+), perplexity")
     assert 1 < loss < 5.7
     assert (ended.json_output["steps"], ended.json_output["samples"]) == (2, 64)
     assert "\ndef " in ended.out

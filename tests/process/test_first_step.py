@@ -138,7 +138,7 @@ def test_exact_scripts_get_no_warning(kind: str, runner: Runner) -> None:
     assert "weights" in ended.out
     assert [event["text"] for event in ended.events if event.get("kind") == "alarm"] == []
     reported = [event["text"] for event in ended.events if event.get("kind") == "compared"]
-    assert reported[-1].startswith("first step as in one process, compared in ")
+    assert reported[-1].startswith("first step matches one process, compared in ")
 
 
 @pytest.mark.long
@@ -147,7 +147,7 @@ def test_exact_scripts_get_no_warning(kind: str, runner: Runner) -> None:
     [
         ("sum of a batch", "the loss is divided by a fixed batch size"),
         ("neighbours", "compares the samples of a batch"),
-        ("noisy", "first step as in one process"),
+        ("noisy", "first step matches one process"),
     ],
 )
 def test_split_batches_are_compared_with_whole_batch(kind: str, message: str, runner: Runner) -> None:

@@ -74,7 +74,7 @@ for epoch in range(3 if kind in ("shared", "sends after") else 1):
             send()
 print("trained", set(run.sum(seen).int().tolist()), [int(run.sum(int(counter[0]))) for counter in counters])
 """
-EQUAL = "first step as in one process"
+EQUAL = "first step matches one process"
 
 
 def verdict(ended: CommandResult) -> str:

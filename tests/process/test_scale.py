@@ -143,7 +143,7 @@ def test_impossible_scale_requests_are_rejected(runner: Runner) -> None:
     assert "another node" in ended.error
     code, text = scale("--workers", "2")
     assert code == 2
-    assert "is not going on" in text
+    assert "is not running" in text
 
 
 # Worker 0 takes three more steps while worker 1 has left the run, but has not exited yet.

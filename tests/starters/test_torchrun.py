@@ -286,7 +286,7 @@ def test_coordinator_rejection_ends_all_processes(runner: Runner) -> None:
     first, second = start_manually(runner, "forever.py", PACELINE_PACE="fast")
     ended, peer_result = first.end(), second.end()
     assert (ended.code, peer_result.code) == (1, 1)
-    assert "unknown pace 'fast'" in ended.err
+    assert "unknown synchronization mode 'fast'" in ended.err
     assert "rank 0 could not start the run: the run's coordinator ended with exit code 2" in peer_result.err
 
 

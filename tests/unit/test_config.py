@@ -174,7 +174,7 @@ def test_outer_lr_must_be_number(value: Any) -> None:
         ({"adapt": "codec"}, "adapt is 'codec'; it must be workers, servers or pace, or several: workers:8,pace"),
         ({"adapt": "pace:0"}, "adapt is 'pace:0'; it must be workers, servers or pace, or several: workers:8,pace"),
         ({"adapt": "servers"}, "adapt has servers, and the run has none"),
-        ({"adapt": "pace"}, "adapt has pace, and the pace is sync"),
+        ({"adapt": "pace"}, "adapt has pace, and the mode is sync"),
         ({"adapt": "workers", "engine": "ray"}, "adapt does not work with engine ray"),
         ({"port": 65536}, "port is 65536; it must be 65535 or less"),
         ({"gpus": 1.5}, "gpus is 1.5; it must be an integer, or a fraction such as 0.5"),
@@ -200,15 +200,15 @@ def test_outer_lr_must_be_number(value: Any) -> None:
         ),
         (
             {**DEDICATED_SERVERS, "servers": 2, "server_hosts": 3},
-            "server-hosts is own:3, and there are 2 servers: each host needs one",
+            "server-hosts is own:3, and there are 2 servers: each machine needs one",
         ),
         (
             {**DEDICATED_SERVERS, "servers": 1, "server_hosts": 2},
-            "server-hosts is own:2, and there is 1 server: each host needs one",
+            "server-hosts is own:2, and there is 1 server: each machine needs one",
         ),
         (
             {**DEDICATED_SERVERS, "servers": 2, "server_hosts": 2, "max_servers": 3},
-            "max-servers is 3, and servers are on 2 hosts",
+            "max-servers is 3, and servers are on 2 machines",
         ),
     ],
 )
@@ -224,7 +224,7 @@ def test_multi_host_servers_need_pace_that_sends_gradients(pace: Pace, monkeypat
     options: dict[str, Any] = {**DEDICATED_SERVERS, "servers": 5, "pace": pace}
     assert Job("test", **options).server_limit == 10
     if isinstance(pace, Async | Local) and pace.every > 1:
-        with pytest.raises(UsageError, match=f"pace {pace} does not work with servers on 2 hosts"):
+        with pytest.raises(UsageError, match=f"pace {pace} does not work with servers on 2 machines"):
             Job("test", **options, server_hosts=2)
         return
     job = Job("test", **options, server_hosts=2)
@@ -250,7 +250,7 @@ def test_staleness_options_need_bounded_or_async(pace: Pace, options: dict[str, 
     name = next(iter(options)).replace("_", "-")
     with pytest.raises(UsageError) as raised:
         Job("test", pace=pace, **options)
-    assert raised.value.what == f"{name} is for paces bounded and async; the pace is {pace}"
+    assert raised.value.what == f"{name} is for the modes bounded and async; the mode is {pace}"
 
 
 @pytest.mark.parametrize("data", DATA_MODES)
@@ -286,7 +286,7 @@ def test_runs_is_alias_of_run_dir() -> None:
 
 def test_job_accepts_pace_as_text() -> None:
     assert Job("test", pace="bounded:4").pace == Bounded(4)  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match="unknown pace 'fast'"):
+    with pytest.raises(UsageError, match="unknown synchronization mode 'fast'"):
         Job("test", pace="fast")  # type: ignore[arg-type]
 
 

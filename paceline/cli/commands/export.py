@@ -89,7 +89,7 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
         if job.script_kind is None and not find_script_file(program):
             sys.stderr.write(
                 f"note: {program.name} is not on this machine, so it is taken to call run.wrap. "
-                "For a script that is written for torchrun, add --script-kind ddp\n"
+                "For an unchanged script, add --script-kind ddp\n"
             )
     if output is None:
         sys.stdout.write(text)

@@ -18,17 +18,18 @@ from paceline.cli.terminal.terminal_text import wrap_text
 
 MAX_LINE_WIDTH = 100  # length of the longest line, even if the terminal is wider
 _LABEL_WIDTH = 22
-# ``--help-all`` lists these option groups last, in this order. The most rarely needed group is at the end.
+# ``--help-all`` lists these option groups last, in this order: the core first, further features at the end.
 _LAST_GROUPS = (
     "Several machines",
+    "Servers and scaling",
     "Checkpoints and failures",
+    "Restarted scripts",
+    "Unchanged scripts",
     "Output",
     "Stopping",
     "Data",
     "Tuning",
-    "Servers and scaling",
-    "Scripts for torchrun",
-    "Restarted scripts",
+    "Further features",
 )
 
 

@@ -78,7 +78,7 @@ class JoinedMachine:
         return create_console(decode_job(self._agent.config.encoded_job), OutputFlags())
 
     def _show_record(self, record: Record) -> None:
-        own_wait = f"auto  {self._agent.config.member.name} waits: "  # ``_log_wait_reason`` shows that
+        own_wait = f"auto  {self._agent.config.member.name} is paused: "  # ``_log_wait_reason`` shows that
         is_hidden = isinstance(record, Notice) and (
             record.kind in _KINDS_FOR_FIRST_MACHINE or record.text.startswith(own_wait)
         )
@@ -125,7 +125,8 @@ class JoinedMachine:
     def _log_wait_reason(self) -> None:
         if (reason := self._agent.member.wait_reason) != self._wait_reason:
             self._wait_reason = reason
-            self._console.log(with_timestamp(f"this machine waits: {reason}" if reason else "this machine tries again"))
+            text = f"this machine is paused: {reason}" if reason else "this machine tries again"
+            self._console.log(with_timestamp(text))
 
     def _has_new_session(self) -> bool:
         """True if the run was resumed, while the agent waits for a coordinator that was killed."""

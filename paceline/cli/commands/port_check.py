@@ -96,7 +96,7 @@ def _listen_error(host: str, port: int, reason: str, launcher_address: str) -> H
         return HostError(f"port {port} is in use on {host}", why=why, fix="choose another one with --port")
     return HostError(
         f"{host} cannot listen at port {port}: {reason.lower()}",
-        why=f"the hosts are to reach this machine at {launcher_address}",
+        why=f"the others must reach this machine at {launcher_address}",
         fix="choose a port above 1023 with --port, or another address of this machine with --interface",
     )
 

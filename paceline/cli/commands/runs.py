@@ -159,7 +159,7 @@ def not_running_error(state: KnownRunState, resume_options: Sequence[str] = ()) 
         return UsageError(f"run {run.name!r} has finished", fix=show)
     resume = _resume_command_if_unfinished(run)
     fix = f"{resume} {shlex.join(resume_options)}".rstrip() if resume.startswith("paceline") else show
-    return UsageError(f"run {run.name!r} is not going on", why=f"its status is {state.status}", fix=fix)
+    return UsageError(f"run {run.name!r} is not running", why=f"its status is {state.status}", fix=fix)
 
 
 def _run_summary_row(state: KnownRunState) -> dict[str, Any]:

@@ -74,7 +74,7 @@ class MachineScaler:
         self._wait(lambda: not any(map(_is_starting, self._members(joining_hosts))), timeout_s)
         for member in self._members(joining_hosts):
             if member.wait_reason:
-                print(f"{member.name} waits: {member.wait_reason}")
+                print(f"{member.name} is paused: {member.wait_reason}")
         if failed := [
             member.name for member in self._members(joining_hosts) if member.is_lost or not member.is_staying
         ]:

@@ -13,7 +13,10 @@ def merge_option_tables(*tables: OptionTable) -> OptionTable:
 
 
 CONFIG_OPTION = {"--config FILE": "read options from this TOML file"}
-AUTO_OPTION = {"--auto": "measure and choose: --pace auto --codec auto --scale-lr auto"}
+AUTO_OPTION = {
+    "--auto": "choose the mode, the compression and the learning rate's scale from measurements; short for "
+    "--pace auto --codec auto --scale-lr auto"
+}
 OUTPUT_OPTIONS = {
     "Common": {"--dry-run": "show the settings without training; with --layout, also estimate the memory"},
     "Output": {
@@ -24,9 +27,9 @@ OUTPUT_OPTIONS = {
 }
 TRAINING_OPTIONS = merge_option_tables(JOB_OPTIONS, OUTPUT_OPTIONS)
 COMPARE_SWEEP_OPTIONS = {
-    "--pace MODES": "paces to compare, such as sync,bounded:4 [default: sync,async,local:16]",
+    "--pace MODES": "synchronization modes to compare, such as sync,bounded:4 [default: sync,async,local:16]",
     "--workers, -n LIST": "numbers of workers to compare, such as 1,2,4 [default: 2]",
-    "--seeds N": "train N times in each way, with seeds from --seed on [default: 1]",
+    "--seeds N": "train each configuration with N seeds, starting at --seed [default: 1]",
 }
 COMPARE_SHARED_OPTIONS = {  # options that all compared runs have in common
     title: {
@@ -42,17 +45,17 @@ JSON_OPTION = {"--json": "print JSON instead of a table"}
 LR_FIND_OPTIONS = {"--steps N": "number of steps over which the learning rate rises [default: 150]"}
 SIMULATE_OPTIONS = {
     "--workers, -n LIST": "numbers of workers to simulate [default: 10,100,1000,10000]",
-    "--pace MODES": "paces to simulate: sync, bounded:S, async, local:H, overlap:H [default: sync,async,local:16]",
+    "--pace MODES": "modes to simulate: sync, bounded:S, async, local:H, overlap:H [default: sync,async,local:16]",
     "--slow SHARE:Nx": "make this fraction of the workers N times slower: 2%:3x [default: none]",
     "--rate RATE": "speed of each machine's network, such as 100mbit [default: 10gbit]",
 }
 SCALE_OPTIONS = {
     "--workers, -n N": "new number of workers",
     "--servers K": "new number of parameter servers",
-    "--hosts LIST": "all machines to continue on, if the run was started with --hosts",
+    "--hosts LIST": "new list of all machines, if the run was started with --hosts",
 }
 CLEAN_OPTIONS = {
-    "--older-than DAYS": "delete only what has not changed for so many days; 0: any age [default: 7]",
+    "--older-than DAYS": "delete only what has not changed for this many days; 0: any age [default: 7]",
     "--hosts LIST": "also look on these machines, besides those of the runs",
     "--yes": "delete without asking",
 }
@@ -62,7 +65,7 @@ INVITE_OPTIONS = {
     "--revoke WHICH": "revoke an invitation, by its ID or its machine's name",
 }
 JOIN_OPTIONS = {
-    "--invitation FILE": "read it from this file [default: a prompt, or standard input]",
+    "--invitation FILE": "read the invitation from this file [default: a prompt, or standard input]",
     "--workers, -n N": "number of workers on this machine [default: 1]",
     "--yes": "run the inviter's command without asking",
 }
@@ -72,7 +75,7 @@ PEER_OPTION = {
 DOCTOR_OPTIONS = {
     "--listen": "wait for another machine that runs --peer",
     "--peer HOST[:PORT]": "measure the network to a machine that runs --listen",
-    "--hosts LIST": "check over SSH that this machine and these can all connect to each other, at --port",
+    "--hosts LIST": "check over SSH that these machines and this one can all reach each other on --port",
     "--port N": "port to check, or to listen on [default: 29777 with --listen]",
     "--interface WHICH": "network to check: interface name, address or subnet",
     "--insecure": "connect without encryption and authentication",
@@ -93,8 +96,8 @@ DASHBOARD_OPTIONS = {
     "--output FILE": "write the page to one HTML file that needs no network, instead of serving it",
     "--port N": "port on 127.0.0.1; 0: any free one [default: 29780 if it is free]",
 }
-EMBEDDING_EXPORT_OPTION = {"--output FILE": "export to this safetensors file: TABLE, or else the whole model"}
+EMBEDDING_EXPORT_OPTION = {"--output FILE": "export TABLE to this safetensors file; without TABLE, the whole model"}
 EXTRA_ARGUMENTS = {"ARGS": "arguments for the script"}
-SCRIPT_ARGUMENTS = {"SCRIPT": "a script that calls run.wrap, or one for torchrun", **EXTRA_ARGUMENTS}
+SCRIPT_ARGUMENTS = {"SCRIPT": "a PyTorch script, unchanged or with run.wrap", **EXTRA_ARGUMENTS}
 WRAPPING_SCRIPT_ARGUMENTS = {"SCRIPT": "a script that calls run.wrap", **EXTRA_ARGUMENTS}
 RUN_ARGUMENT = {"RUN": "directory or name of a run, or part of its name [default: the newest]"}

@@ -66,11 +66,11 @@ class Command:
 # Short descriptions of one line each, so that ``paceline run --help`` fits an 80x24 terminal.
 _SHORT_RUN_DESCRIPTIONS = {
     "--workers": "number of data-parallel workers [default: 2]",
-    "--hosts": "machines over SSH: localhost,10.0.0.7; try --auto",
+    "--hosts": "train on these machines over SSH: localhost,10.0.0.7",
     "--open": "let other machines join, with paceline invite",
-    "--pace": "sync (default), async, local:H, overlap:H, auto, ...",
+    "--auto": "choose mode, compression and learning rate scaling",
+    "--pace": "synchronization: sync (default), async, local:H, ...",
     "--servers": "number of parameter servers [default: 0]",
-    "--layout": "pipeline:S splits the model's layers over S processes",
     "--epochs": "stop after N epochs",
     "--steps": "stop after N steps",
     "--dry-run": "show the settings without training",
@@ -86,14 +86,16 @@ COMMANDS = {
         epilogue="""\
 Examples:
   paceline demo                          train an example
-  paceline run --workers 4 train.py      train your script with 4 workers
+  paceline run --workers 4 train.py      run your script with 4 workers
+  paceline run --open --auto train.py    let other machines join the run
+  paceline resume                        continue the newest run
   paceline runs                          list your runs
 
 The options of a command: paceline run --help""",
     ),
     "run": Command(
         "paceline.cli.run_command:resolve_and_run",
-        "Train a script with several worker processes.",
+        "Run a training script, on one machine or several.",
         "[OPTIONS] SCRIPT [ARGS]\n[OPTIONS] -m MODULE [ARGS]",
         SCRIPT_ARGUMENTS,
         merge_option_tables(TRAINING_OPTIONS, {"Common": AUTO_OPTION | CONFIG_OPTION}),
@@ -117,8 +119,8 @@ The flags of torchrun and accelerate launch work too: --nproc-per-node 4.""",
         merge_option_tables(describe_job_options(lambda option: option.help), OUTPUT_OPTIONS),
         """\
 Options given here replace those of the run. The script starts again from its
-first line, and quickly repeats the finished epochs: one batch for each, without
-training. Then training continues from the checkpoint.
+first line, and runs through the finished epochs without training. Then training
+continues from the checkpoint.
 RUN may also be the address of --copy-to.
 
 Examples:
@@ -151,7 +153,7 @@ Examples:
     ),
     "runs fetch": Command(
         "paceline.cli.commands.runs:fetch_run_parts",
-        "Copy the state that a run's newest checkpoint has on other machines to this one.",
+        "Fetch the parts of a run's newest checkpoint that are on other machines.",
         "[OPTIONS] [RUN]",
         RUN_ARGUMENT,
         {"Options": {"--hosts LIST": "also contact these machines, besides those of the run"} | RUN_DIR_OPTION},
@@ -162,7 +164,7 @@ Examples:
     ),
     "runs compare": Command(
         "paceline.cli.planning.compare:compare_runs",
-        "Compare the speed, loss and waiting of several runs.",
+        "Compare the speed, loss and waiting time of several runs.",
         "[OPTIONS] RUN RUN...",
         {"RUN": "directory or name of a run, or part of its name", "RUN...": "more runs"},
         {"Options": RUN_DIR_OPTION | JSON_OPTION},
@@ -197,8 +199,8 @@ Examples:
         WRAPPING_SCRIPT_ARGUMENTS,
         merge_option_tables(TRAINING_OPTIONS, {"Common": PEER_OPTION}),
         """\
-Trains SCRIPT for a few seconds with one process, with several workers, and if
-they need too much memory with a --layout, and prints the best command. Workers
+Runs SCRIPT for a few seconds with one process and with several workers, and prints
+the best command. If the workers need too much memory, it also tries --layout. Workers
 are compared with one process at the same global batch. These trials do not
 change your files, and do not log to W&B, MLflow and similar trackers. Anything
 else that SCRIPT uploads is uploaded.
@@ -240,7 +242,7 @@ Examples:
         WRAPPING_SCRIPT_ARGUMENTS,
         merge_option_tables(TRAINING_OPTIONS, {"Common": LR_FIND_OPTIONS}),
         """\
-Trains SCRIPT for 150 steps, or for --steps, and raises the learning rate in each
+Runs SCRIPT for 150 steps, or for --steps, while the learning rate rises
 from 1e-06 to 10. Prints a tenth of the rate at which the loss was lowest, and
 draws the loss. SCRIPT must call run.log(loss=loss) in each step. As with
 paceline plan, your files stay as they are.
@@ -253,7 +255,7 @@ Examples:
     ),
     "compare": Command(
         "paceline.cli.planning.compare:run_compare",
-        "Train a script at several paces, one after another, and compare the results.",
+        "Run a script in several synchronization modes, and compare them.",
         "[OPTIONS] SCRIPT [ARGS]",
         SCRIPT_ARGUMENTS,
         merge_option_tables(
@@ -262,9 +264,9 @@ Examples:
             {"Output": {**JSON_OPTION, "--quiet": OUTPUT_OPTIONS["Output"]["--quiet"]}},
         ),
         """\
-Trains SCRIPT in full for each pace, number of workers and seed. Each training
-is a run in the usual directory. Files that SCRIPT writes are written again
-in each run, so those of the last run stay. Ctrl-C ends the comparison, and shows
+Runs SCRIPT to its end once for each mode, number of workers and seed. These runs
+are saved like any others. Each run overwrites the files that SCRIPT wrote in the
+run before. Ctrl-C ends the comparison, and shows
 the runs that are done.
 
 Examples:
@@ -281,7 +283,7 @@ Examples:
         SCRIPT_ARGUMENTS,
         merge_option_tables(JOB_OPTIONS, {"Output": JSON_OPTION}),
         """\
-Trains SCRIPT for a few seconds, or for --steps: undisturbed, with Ctrl-C and a
+Runs SCRIPT for a few seconds, or for --steps, in three ways: undisturbed, with Ctrl-C and a
 resume, and with a killed worker. Compares weights, variables and written files,
 and exits with 1 if they differ. As with paceline plan, your files stay as they
 are.
@@ -299,11 +301,12 @@ Examples:
         RUN_ARGUMENT,
         {"Options": SCALE_OPTIONS | RUN_DIR_OPTION},
         """\
-A new worker starts the script from its first line, and quickly repeats the
-finished epochs: one batch for each, without training. Then the worker trains
+A new worker starts the script from its first line, and runs through the
+finished epochs without training. Then the worker trains
 with the others. The workers with the highest numbers are removed first.
 
-With --hosts, machines come and go while the others train, if the run allows that.
+With --hosts, machines are added or removed. Where possible, the others keep
+training meanwhile.
 
 Without options, the command prints the current number of workers.
 
@@ -314,11 +317,12 @@ Examples:
     ),
     "attach": Command(
         "paceline.cli.commands.attach:attach_run",
-        "Show the progress of a run until it ends. Ctrl-C leaves the run alone.",
+        "Watch the progress of a run. Ctrl-C does not stop the run.",
         "[OPTIONS] [RUN]",
         RUN_ARGUMENT,
         {"Options": RUN_DIR_OPTION},
-        "With --hosts, this works on every machine, and lets a restarted one join.\n\nExamples:\n  paceline attach",
+        "With --hosts, this works on every machine of the run. A machine that was restarted also joins the run "
+        "again.\n\nExamples:\n  paceline attach",
     ),
     "stop": Command(
         "paceline.cli.commands.attach:stop_run",
@@ -335,9 +339,9 @@ Examples:
         {"RUN...": "measured runs, each by directory, name or part of its name [default: newest of its script]"},
         {"Options": SIMULATE_OPTIONS | RUN_DIR_OPTION | JSON_OPTION},
         """\
-Repeats the measured steps of a run with 1 or 2 workers, each on a machine of its
-own. First compares simulated and measured speeds of all RUNs. If these differ by
-more than 20 %, no larger numbers are shown.
+Takes the step times of a run with 1 or 2 workers, and simulates more workers, each
+on its own machine. The command first checks the simulation against all RUNs. If it
+is more than 20 % off, no estimates are shown.
 
 Examples:
   paceline compare --pace sync --workers 1,2,4 --threads 1 train.py
@@ -361,7 +365,7 @@ Examples:
     ),
     "join": Command(
         "paceline.cli.commands.join:join_run",
-        "Join a run with an invitation, or train with another data owner.",
+        "Join a run on another machine.",
         "[OPTIONS]\nADDRESS --key FILE SCRIPT [ARGS]",
         {
             "ADDRESS": "HOST:PORT of the other data owner's run",
@@ -376,11 +380,12 @@ Examples:
             },
         },
         """\
-Without ADDRESS, the command asks for what paceline invite has printed, shows the
-run's command, and trains until the run is done. Ctrl-C leaves.
+Without ADDRESS, the command asks for the invitation that paceline invite printed.
+It shows the run's command, and then trains until the run is done. Press Ctrl-C to
+leave the run.
 
-In vertical federated learning, the other owner starts the run with --party, and
-it prints the command for you. Your table and its network stay on this machine.
+In vertical federated learning, the other owner starts the run with --party. That
+run prints the command for you. Your table and your part of the model stay on this machine.
 
 Examples:
   paceline join
@@ -439,7 +444,7 @@ Examples:
     ),
     "export flower": Command(
         "paceline.cli.commands.export_flower:export_flower",
-        "Write a Flower app, which trains a script by federated learning.",
+        "Write a Flower app that runs a script with federated learning.",
         "[OPTIONS] SCRIPT [ARGS]",
         WRAPPING_SCRIPT_ARGUMENTS,
         {"Options": FLOWER_OPTIONS, **JOB_OPTIONS},
@@ -463,7 +468,7 @@ Examples:
     ),
     "key": Command(
         "paceline.cli.commands.key:create_key_file",
-        "Create the secret key that machines need to train together.",
+        "Create a job key: the secret that the machines of a run share.",
         "[FILE]",
         {"FILE": "new file for the key [default: job.key]"},
         epilogue="""\
@@ -481,9 +486,9 @@ Examples:
         {**RUN_ARGUMENT, "TABLE": "name of a table in the model, such as users [default: all]"},
         {"Options": EMBEDDING_EXPORT_OPTION | RUN_DIR_OPTION | JSON_OPTION},
         """\
-Reads the run's newest checkpoint. A run that is done has one only with --keep-checkpoints or
+Reads the run's newest checkpoint. A finished run has a checkpoint only with --keep-checkpoints or
 --checkpoint-every. An export has each row's id, values, count and last use.
-paceline.Embedding.open serves a table from it, paceline.open_model a whole model.
+Open an exported table with paceline.Embedding.open, and a whole model with paceline.open_model.
 
 Examples:
   paceline embeddings
@@ -495,8 +500,8 @@ Examples:
         "Delete old runs, and what paceline has left on other machines.",
         options={"Options": CLEAN_OPTIONS | RUN_DIR_OPTION},
         epilogue="""\
-Lists the runs, and their directories and the copy of Python on the machines of
---hosts. Then asks before it deletes. A running run and its copies are kept.
+Lists old runs, with their directories and the copies of Python on other machines,
+and asks before it deletes them. A running run and its copies are kept.
 
 Examples:
   paceline clean
@@ -524,7 +529,7 @@ Examples:
     ),
     "completion": Command(
         "paceline.cli.commands.completion:print_completion",
-        "Print a script with which your shell completes commands and options.",
+        "Print a tab completion script for your shell.",
         "SHELL",
         {"SHELL": "bash, zsh or fish"},
         epilogue="""\
@@ -536,14 +541,13 @@ Examples:
 }
 
 
-# The sections of ``paceline --help``, each with its commands. The most used commands come first.
+# The sections of ``paceline --help``, each with its commands. The core comes first.
 COMMAND_GROUPS = {
-    "Commands": ("run", "resume", "runs", "dashboard", "plan", "demo"),
-    "Control a running job": ("attach", "stop", "scale"),
-    "Tune a training": ("lr-find", "compare", "simulate"),
-    "Several machines": ("invite", "join", "key", "export"),
-    "Large embeddings": ("embeddings",),
+    "Commands": ("run", "resume", "invite", "join", "demo"),
+    "Watch and control runs": ("runs", "dashboard", "attach", "stop", "scale"),
+    "Tuning": ("plan", "lr-find", "compare", "simulate"),
     "Checks and settings": ("check", "doctor", "clean", "config", "completion"),
+    "Further features": ("embeddings", "export", "key"),
 }
 
 

@@ -39,9 +39,12 @@ Flags: TypeAlias = Mapping[str, Any]
 
 _GROUP_DESCRIPTIONS = {
     HelpGroup.MACHINES: {
-        "": "These are for --hosts and --engine ray. Under torchrun, set environment variables instead: "
+        "": "These options are for --hosts, --open and --engine ray. Under torchrun, set environment variables "
+        "instead: "
         "PACELINE_CODEC=int4"
-    }
+    },
+    HelpGroup.TORCHRUN: {"": "An unchanged script is any script that does not call run.wrap."},
+    HelpGroup.FURTHER: {"": "These options are for pipelines, large embeddings and vertical federated learning."},
 }
 
 

@@ -115,7 +115,7 @@ def _script_not_found_error(program: Script) -> UsageError:
         hosts = sys.argv.index("--hosts") + 1
         script = sys.argv.index(scripts[0])
         words = [*sys.argv[1:hosts], ",".join(sys.argv[hosts:script]), *sys.argv[script:]]
-        return UsageError(what, why="a comma separates hosts", fix=shlex.join(["paceline", *words]))
+        return UsageError(what, why="a comma separates machines", fix=shlex.join(["paceline", *words]))
     if path.parent == Path("examples") and (example := find_bundled_example(path.name)):
         return UsageError(what, why=f"paceline's examples are in {example.parent}", meant=(str(path), str(example)))
     placeholder = f"path/to/{path.name}"

@@ -271,7 +271,10 @@ def _compare_with_single_process(candidate: CandidateConfig, candidates: Sequenc
 
 
 def _format_speedup(candidate: CandidateConfig, slower: CandidateConfig) -> str:
-    return f"{candidate.speed / slower.speed:.1f} times as fast as" if slower.speed else "faster than"
+    if not slower.speed:
+        return "faster than"
+    speedup = round(candidate.speed / slower.speed, 1)
+    return f"{speedup}× faster than" if speedup > 1 else f"{speedup}× as fast as"
 
 
 def _larger_batch_hint(best: CandidateConfig, candidates: Sequence[CandidateConfig]) -> str:
@@ -297,6 +300,6 @@ def _why_single_process_is_best(candidates: Sequence[CandidateConfig], baseline:
     several = [candidate for candidate in candidates if candidate.job.processes > 1]
     fastest_sync = find_fastest(candidate for candidate in several if candidate.job.pace.averages_gradients)
     if fastest_sync is None:
-        return "no trial with several workers at sync has trained"
+        return "no trial with several workers in sync mode has trained"
     verdict = "several workers gain too little" if find_fastest(candidates) in several else "one process is fastest"
     return f"{verdict}: {fastest_sync.job.workers} workers are {_compare_with_single_process(fastest_sync, candidates)}"

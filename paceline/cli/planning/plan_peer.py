@@ -67,7 +67,7 @@ class PeerHost:
         ]
         for codec, (lowest, highest) in self.predict_speedups(candidates).items():
             label = "two machines, sync" + f", --codec {codec}" * (codec != "none")
-            lines.append(f"  {label:34}{lowest:.1f} to {highest:.1f} times as fast as this one at sync, predicted")
+            lines.append(f"  {label:34}{lowest:.1f} to {highest:.1f}× this machine's speed in sync mode, predicted")
         if len(lines) > 1 and (fastest_local := fastest_sync_candidate(candidates)) is not None:
             count = fastest_local.job.workers
             lines.append(

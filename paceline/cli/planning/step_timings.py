@@ -86,8 +86,8 @@ def read_measured_runs(runs: Sequence[RunDirectoryContents]) -> list[MeasuredRun
         why = f"in each step, a worker trains on: {batches}"
         raise UsageError("the runs have batches of different size", why=why, fix="do not divide batch_size by workers")
     if not any(run.step_trace for run in measured_runs):
-        why = "runs with more workers, or at other paces, save only mean times"
-        raise UsageError("no run has 1 or 2 workers and pace sync", why=why, fix=fix)
+        why = "runs with more workers, or in other modes, save only mean times"
+        raise UsageError("no run has 1 or 2 workers and --pace sync", why=why, fix=fix)
     return measured_runs
 
 

@@ -62,8 +62,8 @@ ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset 
 _KINDS_IN_HEADER_OR_ERROR = ("resume", "failed")  # of notices that the run's first or last lines already report
 _UNREADABLE_LOOPS_WARNING = format_warning(
     "with this Python, a replaced or resumed worker does not get the numbers of its `for` loops back",
-    why="paceline reads them only in CPython 3.11 to 3.14. The `i` of `enumerate(loader)` begins at 0 again, and a "
-    "script for torchrun repeats all its steps",
+    why="paceline reads them only in CPython 3.11 to 3.14. The `i` of `enumerate(loader)` begins at 0 again, and an "
+    "unchanged script repeats all its steps",
     fix="use Python 3.14 or older",
 )
 

@@ -40,7 +40,9 @@ class LocalWeightsCheck:
             and dist_optimizer.replica.find_edited_params_mask()
         ):
             self._should_check_edits = False
-            what = "the script changes parameters outside optimizer.step(), and the next average scales the change"
+            what = (
+                "the script changes parameters outside optimizer.step(), and the next averaging round scales the change"
+            )
             why = f"the outer step of --pace {self._job.pace} takes every change for the result of training"
             fix = f"set weights with model.load_state_dict(...), or use --pace local:{self._job.pace.local_steps}"
             self._notify_user(format_warning(what, why=why, fix=fix))
@@ -58,7 +60,7 @@ class LocalWeightsCheck:
             self.forget_reads()
             barrier = "torch.distributed.barrier()" if self._job.is_ddp_script else "run.barrier()"
             what = "the model that the script saved or copied after its last step is worker 0's own, not the average"
-            why = f"with --pace {self._job.pace}, the loop ended between two averages"
+            why = f"with --pace {self._job.pace}, the loop ended between two averaging rounds"
             self._notify_user(format_warning(what, why=why, fix=f"call {barrier} on every worker before you save"))
 
 

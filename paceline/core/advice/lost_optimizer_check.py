@@ -32,7 +32,7 @@ def warn_of_lost_state(emptied: list[optim.Optimizer], show_notice: Callable[[st
             format_warning(
                 f"the state of the optimizer {type(optimizer).__name__} is lost, and starts over",
                 why="with local steps, each worker has its own state, and no worker is left to copy it from",
-                fix="start again with --restarts 0: a death then ends the run, and paceline resume continues from a "
+                fix="start again with --restarts 0: a crash then ends the run, and paceline resume continues from a "
                 "checkpoint",
             ),
             SHOW_ONCE,

@@ -65,8 +65,8 @@ def missing_workers_warning(step: int, ranks: Sequence[int], paths: Sequence[Pat
     return format_warning(
         f"the checkpoint of step {step} lacks the state of {format_names([f'worker {rank}' for rank in ranks])}",
         why="the weights are complete, but a worker that has ended or is restarting cannot save its random generators, "
-        "variables and buffers of that step, nor its own optimizer at local:H. So further steps may differ from those "
-        "of an uninterrupted run",
+        "variables and buffers of that step, nor its own optimizer with --pace local:H. So further steps may differ "
+        "from those of an uninterrupted run",
         fix=fix,
     )
 
@@ -80,10 +80,10 @@ def missing_shards_error(step: int, rank: int, parts: HostParts) -> ConfigError:
 
 
 def missing_parts_warning(step: int, rank: int, parts: HostParts) -> str:
-    fix = "copy the state to the first machine before you give hosts back: paceline runs fetch"
+    fix = "copy the state to the first machine before you give the others back: paceline runs fetch"
     return format_warning(
         f"the checkpoint of step {step} lacks the state of worker {rank}, which was saved on {parts.display_host}",
         why=f"its files in {parts.directory} are gone, damaged or out of reach. The weights are complete, but this "
-        "worker takes another's optimizer, and its changes since the last average are lost",
+        "worker takes another's optimizer, and its changes since the last averaging round are lost",
         fix=fix if parts.is_reachable_by_ssh else "",
     )

@@ -517,7 +517,8 @@ class WorkerLoader(ABC):
 def _nested_loop_error(loader: int) -> ConfigError:
     return ConfigError(
         f"the script iterates over data loader {loader} again inside that loader's own epoch",
-        why="with --assign lease, the default at bounded and async, a worker reserves batches for one loop at a time",
+        why="with --assign lease, the default in bounded and async modes, a worker reserves batches for one loop at a "
+        "time",
         fix="evaluate within torch.no_grad(); or give the inner loop a loader of its own: "
         "second = run.wrap(DataLoader(dataset, batch_size=32))",
     )

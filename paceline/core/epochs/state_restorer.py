@@ -330,7 +330,7 @@ def _state_lost_warning(kinds: list[str]) -> str:
     return format_warning(
         f"the state of the {', '.join(kinds)} begins anew",
         why="no worker is left that has it: all were lost at the same time",
-        fix="start again with --restarts 0: a death then ends the run, and paceline resume continues from a checkpoint",
+        fix="start again with --restarts 0: a crash then ends the run, and paceline resume continues from a checkpoint",
     )
 
 

@@ -204,7 +204,7 @@ def check_spec_matches(spec: OptimizerSpec, encoded_reference: bytes, rank: int,
         with_gpu, without_gpu = (rank, 0) if spec.process_group_backend else (0, rank)
         raise ConfigError(
             f"the model is on a GPU on worker {with_gpu}, but not on worker {without_gpu}",
-            why="between GPUs, NCCL averages the gradients at --pace sync, and it cannot use the CPU",
+            why="between GPUs, NCCL averages the gradients with --pace sync, and it cannot use the CPU",
             fix="PACELINE_GROUPS=off, for shared memory; or --pace local:32",
         )
     if not mismatch and spec.optimizer_class_path != reference.optimizer_class_path:

@@ -64,7 +64,7 @@ def backend_for_optimizer(
     if job.is_ddp_script and not conflict:
         if can_keep_own_optimizer(job) and not all(parameter.is_cpu for parameter in parameters):
             return ReduceBackend(ON_DEVICE)
-        conflict = "a script written for torchrun"
+        conflict = "an unchanged script"
     return backend_for_parameters(parameters, job.workers, count_distinct, conflict)
 
 

@@ -77,7 +77,7 @@ class ControlSocket:
 def send_control_request(directory: Path, request: messages.AnyMessage) -> messages.AnyMessage:
     """Sends a request to the run in ``directory`` and returns the answer. Raises UsageError if the run is over, and
     HostError if the run does not answer."""
-    finished_error = UsageError(f"run {directory.name!r} is not going on", fix=f"paceline runs show {directory}")
+    finished_error = UsageError(f"run {directory.name!r} is not running", fix=f"paceline runs show {directory}")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         sock.settimeout(_TIMEOUT_S)
         try:

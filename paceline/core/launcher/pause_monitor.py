@@ -15,8 +15,8 @@ _MIN_REPORTED_S = 5.0
 _ACTIVITY_BY_REASON = {
     PauseReason.CHECKPOINT: "saving a checkpoint",
     PauseReason.EARLY_AVERAGE: "averaging for the script's save or evaluation",
-    PauseReason.REGROUPING: "regrouping",
-    PauseReason.STATE_TRANSFER: "regrouping",
+    PauseReason.REGROUPING: "resynchronizing",
+    PauseReason.STATE_TRANSFER: "resynchronizing",
 }
 
 

@@ -67,7 +67,7 @@ class ScaleRequestValidator:
         if self._coordinator.is_ending:
             return _refusal("the run is ending", why="training is over", fix="paceline runs list")
         if job.is_ddp_script and servers is not None:
-            return _refusal("no servers can be added to this run", why="its script is written for torchrun")
+            return _refusal("no servers can be added to this run", why="servers need a script with run.wrap")
         if job.is_ddp_script and workers != job.workers:
             return _refusal(
                 fixed_workers,

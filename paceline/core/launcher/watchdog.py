@@ -266,7 +266,7 @@ class DeadlockCheck:
         descriptions = []
         for rank in range(run_state.rank_limit):
             if run_state.worker_state[rank] != EXITED:
-                descriptions.append(f"worker {rank}: {self._call_site_by_rank.get(rank) or 'on another host'}")
+                descriptions.append(f"worker {rank}: {self._call_site_by_rank.get(rank) or 'on another machine'}")
             elif not (run_state.leaving[rank] or run_state.permanently_lost[rank] or run_state.joining[rank]):
                 descriptions.append(f"worker {rank}: its script has ended")
         what = f"the workers wait for each other. {'; '.join(descriptions)}"

@@ -65,7 +65,7 @@ SIGNAL_TRACEBACKS = Patch(
 DETACHED_RESOURCE_TRACKER = Patch(
     "multiprocessing.util:spawnv_passfds",
     when="in each worker",
-    why="Python's resource tracker is not killed with a dead worker's children, so that it frees their shared memory",
+    why="Python's resource tracker is not killed with a crashed worker's children, so it frees their shared memory",
 )
 REPORTED_EXIT = Patch(
     "os:_exit",
@@ -131,7 +131,7 @@ SNAPSHOT_IMPORTS = Patch(
 SNAPSHOT_READS = Patch(
     *_in_each("builtins io", "open"),
     "os:stat",
-    when="in a process that starts after a file of the script has changed, or on a host where one differs",
+    when="in a process that starts after a file of the script has changed, or on a machine where one differs",
     why="settings files are read as they were when the run started",
 )
 RECORDED_INPUTS = Patch(
@@ -218,7 +218,7 @@ OBSERVED_MODELS = Patch(
 )
 SAVED_MODELS = Patch(
     *_in_each("torch.nn", "Module._save_to_state_dict Module.__getstate__"),
-    when="in worker 0 at local:H, overlap:H and async:H",
+    when="in worker 0 with --pace local:H, overlap:H or async:H",
     why="the worker warns if the script saves weights that are not averaged",
 )
 PARAMETER_DATA = Patch(
@@ -317,8 +317,8 @@ SAVED_TENSOR_HOOKS = Patch(
 )
 PARAMETERS_IN_FILES = Patch(
     "torch.nn:Module.register_parameter",
-    when="in a pipeline stage on another host, while the script builds its model",
-    why="large parameters go to files, since the whole model may not fit into the host's memory",
+    when="in a pipeline stage on another machine, while the script builds its model",
+    why="large parameters go to files, since the whole model may not fit into the machine's memory",
 )
 FAKE_PARAMETERS = Patch(
     "torch.nn:Module.register_parameter",
@@ -392,14 +392,14 @@ TORCH_SEEDS = Patch(
 )
 GRADIENT_READS_BEFORE_STEP = Patch(
     "torch.nn:Parameter.grad",
-    when="in an unchanged script on several ranks at sync, until it is known to read p.grad",
+    when="in an unchanged script on several ranks in sync mode, until it is known to read p.grad",
     why="backward must average the gradients if the script reads them",
 )
 WATCHED_GRADIENTS = Patch(
     "torch.utils._foreach_utils:_foreach_supported_types.append",
     "torch._functorch.config:check_custom_op_aliasing",
     "torch._dynamo.config:traceable_tensor_subclasses.add",
-    when="in an unchanged script on several ranks at sync",
+    when="in an unchanged script on several ranks in sync mode",
     why="clipping and torch.compile treat averaged gradients, whose class records reads, like plain tensors",
 )
 SPAWNED_RANKS = Patch(

@@ -15,7 +15,7 @@ from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.restart.stored_variables import REPLACED, VariableSnapshotCalls
 from paceline.errors import format_names, format_warning
 
-_NO_RECORD_REASON = "the dead worker has left no record of them, so they may be another worker's"
+_NO_RECORD_REASON = "the crashed worker has left no record of them, so they may be another worker's"
 _NO_SNAPSHOT_REASON = "the last step may be missing, since there is no snapshot of the variables to replay it from"
 _REPLAYED_REASON = "the last batches before the interruption were computed again, with newer weights or other data"
 

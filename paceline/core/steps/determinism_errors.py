@@ -148,7 +148,7 @@ def lr_schedule_lost_warning() -> str:
     return format_warning(
         "the result may differ from that of an undisturbed run: all workers were lost at the same time",
         why="nothing tells how far the script had stepped its learning-rate schedule, if it steps one after each batch",
-        fix="--restarts 0: a death then ends the run, and paceline resume continues from a checkpoint",
+        fix="--restarts 0: a crash then ends the run, and paceline resume continues from a checkpoint",
     )
 
 

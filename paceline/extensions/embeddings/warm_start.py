@@ -189,7 +189,7 @@ def _optimizer_classes(checkpoint: LoadedCheckpoint) -> dict[int, str]:
     if not pace.sends_gradients:
         raise ConfigError(
             f"the checkpoint {checkpoint.path} has no optimizer state that all workers share",
-            why=f"at --pace {pace}, each worker has its own",
+            why=f"with --pace {pace}, each worker has its own",
             fix=_NEW_STATE_FIX,
         )
     return {

@@ -239,7 +239,7 @@ class FirstStepCheck:
         if warning_text.what:
             self.has_warned = True
             self._notify_user(format_warning(warning_text.what, why=warning_text.why, fix=warning_text.fix), "alarm")
-        verdict = "not as in one process" if warning_text.what else "as in one process"
+        verdict = "differs from one process" if warning_text.what else "matches one process"
         self._notify_user(f"first step {verdict}, compared in {self._last_check_duration_s:.1f} s", "compared")
 
     def _report_recheck_result(self, result: FirstStepResult) -> None:

@@ -289,7 +289,7 @@ def cannot_fork_reason(worker: Worker, sharder: BatchSharder) -> str:
     if sharder.original_loader is None:
         return "the run has --data served"
     if uses_embedding_servers(worker) and not isinstance(worker.job.pace, Sync):
-        return f"at --pace {worker.job.pace}, other workers change the rows of a paceline.Embedding meanwhile"
+        return f"with --pace {worker.job.pace}, other workers change the rows of a paceline.Embedding meanwhile"
     return "" if torch.is_grad_enabled() else EVAL_LOOP_REASON
 
 

@@ -189,7 +189,7 @@ class GPipeSchedule:
                     changed, "it needs a gradient, so these batches are not computed in parallel"
                 )
             elif stages is self._remote_stages:
-                self._warn_of_changed_value(changed, "the processes on other hosts still compute with the old value")
+                self._warn_of_changed_value(changed, "the processes on other machines still compute with the old value")
             elif self._last_batch_with_value_change == self.num_batches_started - 1:
                 self._warn_of_changed_value(changed, "the processes that compute layers are restarted for each batch")
             self._last_batch_with_value_change = self.num_batches_started
@@ -226,8 +226,8 @@ class GPipeSchedule:
             get_gradient_edge(self._dummy_grad_input).node
         ):
             raise ConfigError(
-                "a layout over several hosts cannot compute gradients of selected tensors only",
-                why="each host adds the gradients of its own parameters to parameter.grad",
+                "a layout over several machines cannot compute gradients of selected tensors only",
+                why="each machine adds the gradients of its own parameters to parameter.grad",
                 fix="call loss.backward(), or run without --layout",
             )
         batch.has_run_backward = True

@@ -211,7 +211,7 @@ class PeerLinks:
         texts = [self._topology.wait_for_value(f"route/{p}", deadline_s - time.monotonic()) for p in self.peer_ranks]
         route = max(own_route, *(Route(int(text)) for text in texts))
         if route == Route.COORDINATOR:
-            raise HostError("a host cannot connect to the first host")
+            raise HostError("a machine cannot connect to the first machine")
         self.has_one_reducer = route == Route.ONE_REDUCER
         if self.has_one_reducer and (first := min(self.peer_ranks)) < self.rank:
             self.peer_ranks = [first]

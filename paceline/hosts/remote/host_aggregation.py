@@ -176,7 +176,7 @@ class HostAggregator:
             self._peer_links = self._connect_peers() if can_join else None
             if self._peer_links is None:
                 self._topology.publish_to_store(f"peer/{self.rank}", NO_ADDRESS)
-                logger.warning("worker %d cannot reach all hosts: gradients go through the coordinator", self.rank)
+                logger.warning("worker %d cannot reach all machines: gradients go through the coordinator", self.rank)
             self._is_in_allreduce = self._peer_links is not None
             self._topology.publish_to_store(f"crew/{self.rank}", VOTE_YES if self._is_in_allreduce else VOTE_NO)
         else:

@@ -63,11 +63,13 @@ from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo, RpcMethods,
 from paceline.protocol.schedule import SchedulerCount
 
 _NO_OVERLAP_WARNING = format_warning(
-    "--pace overlap has no all-reduce in this run, so the workers wait for the network at each average",
+    "--pace overlap has no all-reduce in this run, so the workers wait for the network in each averaging round",
     why="the all-reduce needs worker 0 on the coordinator's machine, open ports there, and no servers",
     fix="change one of these, or average less often: --pace local:64",
 )
-_ONE_REDUCER_NOTE = "note: not all machines can connect to each other, so the first machine's link carries all averages"
+_ONE_REDUCER_NOTE = (
+    "note: not all machines can connect to each other, so the first machine's link carries all averaging rounds"
+)
 
 
 class RemoteRuntime:

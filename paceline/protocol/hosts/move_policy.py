@@ -245,7 +245,7 @@ class MovePolicy:
         if now.tuning.doublings <= before.tuning.doublings:
             return f"{text} with it"
         period = limits.pace.local_steps << now.tuning.doublings
-        return f"{text} with it, and the links allow an average only every {period} steps"
+        return f"{text} with it, and the links allow an averaging round only every {period} steps"
 
     def _let_wait(self, reasons: dict[str, str], baseline: _Baseline, cost_s: float, now_s: float) -> MoveChange:
         for name in reasons:
@@ -255,5 +255,5 @@ class MovePolicy:
             self._drop_baseline(name)
             reasons[name] += f"; it is tried again in {math.ceil(delay_s / 60)} min"
         self._clock.clear()
-        lines = "; ".join(f"{name} waits: {reason}" for name, reason in reasons.items())
+        lines = "; ".join(f"{name} is paused: {reason}" for name, reason in reasons.items())
         return MoveChange(lines, baseline.speed.tuning, reasons)

@@ -280,7 +280,7 @@ def _explain_tuning(run: RunMeasurement, limits: TuningLimits, judged: Tuning, c
     if cluster.link_bytes_per_s < link_bytes_per_s(slowest):
         slowest = min(run.machines[1:], key=link_bytes_per_s)
     transfer = format_seconds(cluster.transfer_s(judged.codec, averages_parameters=True))
-    text = f"{describe_tuning(limits, chosen)}: an average takes {transfer} {_describe_codec(judged.codec)}"
+    text = f"{describe_tuning(limits, chosen)}: an averaging round takes {transfer} {_describe_codec(judged.codec)}"
     if math.isfinite(speed := link_bytes_per_s(slowest)):
         text += f" ({slowest.name} has {format_bits_per_s(speed)})"
     return f"{text}, and a step {format_seconds(max(cluster.step_times_s))}"
@@ -305,5 +305,5 @@ def _explain_waiting(
             is_step_slow = step_s >= MIN_GAIN * others_s
             steps = f"computes a step in {format_seconds(step_s)} instead of {format_seconds(others_s)}"
             why = steps if is_step_slow else describe_link(machine) or "is too far away"
-            reasons[machine.name] = f"it {why}, and the run is {gain:.1f} times as fast without it"
+            reasons[machine.name] = f"it {why}, and the run is {gain:.1f}× faster without it"
     return TuningChange(f"without {sorted(reasons)}", tuning, "", reasons)

@@ -79,7 +79,7 @@ class TuningPolicy:
             for machine in (with_script_batch_size(each, run) for each in run.machines)
             if machine.name in change.wait_reasons
         }
-        lines = [f"{name} waits: {reason}" for name, reason in reasons.items()]
+        lines = [f"{name} is paused: {reason}" for name, reason in reasons.items()]
         lines += [f"the run {describe_tuning(self.limits, self.tuning)}"] * has_other_tuning
         return replace(change, reason="; ".join(lines), wait_reasons=reasons)
 

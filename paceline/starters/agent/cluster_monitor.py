@@ -37,7 +37,7 @@ def describe_standby(coordinator_name: str, standby_name: str, attach_command: s
 def never_connected_error(process: str, host: str, output: str) -> PacelineError:
     """Explains why a process has ended before it was connected. ``output``: its last output."""
     why = f"its last output: {output}" if output else ""
-    fix = "check that its host can reach this machine; --interface chooses another address"
+    fix = "check that its machine can reach this one; --interface chooses another address"
     if "ImportError" in output or "ModuleNotFoundError" in output:
         fix = f"install what is missing on {host}"
     return WorkersLost(f"{process} on {host} has ended before it was connected", why=why, fix=fix)

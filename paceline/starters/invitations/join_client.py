@@ -100,7 +100,7 @@ class JoinClient:
                 link = try_connect(settings, (self.address, JOIN_LISTENER), _TIMEOUT_S)
             except TimeoutError as error:
                 fix = (
-                    f"check that the run is going on, and that this machine can reach its port {self._invitation.port}"
+                    f"check that the run is active, and that this machine can reach its port {self._invitation.port}"
                     "; if the address is the wrong one, resume the run with --interface NAME or --advertise HOST:PORT"
                 )
                 raise RunUnavailableError(f"no open run answers at {self.address}: {error}", fix=fix) from None

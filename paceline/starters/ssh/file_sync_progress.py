@@ -57,7 +57,9 @@ class FileSyncProgress:
             self._log(f"copying to {', '.join(hosts)}: {numbers}")
             return
         bar = "#" * min(_BAR_COLUMNS * self._sent_bytes // total_bytes, _BAR_COLUMNS)
-        text = f"copying to {hosts[0] if len(hosts) == 1 else f'{len(hosts)} hosts'} [{bar:-<{_BAR_COLUMNS}}] {numbers}"
+        text = (
+            f"copying to {hosts[0] if len(hosts) == 1 else f'{len(hosts)} machines'} [{bar:-<{_BAR_COLUMNS}}] {numbers}"
+        )
         with suppress(OSError):  # a line that wraps could not be redrawn
             text = text[: (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 1]
         sys.stderr.write(f"\r\x1b[2K{text}")

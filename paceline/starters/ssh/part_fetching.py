@@ -67,7 +67,7 @@ def explain_parts_on_invited_hosts(checkpoint: Path, *, first_rank: int = 0) -> 
         HostError(
             f"the state of worker {rank} is only on {parts.host}",
             why="an invited machine sends its state when the run is stopped, but this run was not. A resume "
-            "that starts without that machine lacks its optimizer, and its changes since the last average",
+            "that starts without that machine lacks its optimizer, and its changes since the last averaging round",
             fix=f"let it join again, and wait for it: {resume}",
         )
         for rank, parts in sorted(host_parts.absent_parts(checkpoint).items())

@@ -65,7 +65,7 @@ def parse_worker_hosts(text: str) -> list[str]:
         count = int(match[2] or 1) if match else 0
         if match is None or not 1 <= count <= MAX_WORKERS:
             raise UsageError(
-                f"hosts has {entry!r}; it must be a host, or HOST:N for N workers there",
+                f"hosts has {entry!r}; it must be a machine, or HOST:N for N workers there",
                 why="SSH's own settings, such as its port, belong into ~/.ssh/config" if match else "",
                 options={"hosts": "localhost,10.0.0.7"},
             )
@@ -97,7 +97,7 @@ def count_workers_on_hosts(text: str, num_stages: int, num_server_only_hosts: in
     if num_processes % num_stages:
         raise UsageError(
             f"hosts has {num_processes} process{'es' * (num_processes > 1)}, and each worker needs {num_stages}",
-            why=f"with --layout pipeline:{num_stages}, each host, or each of HOST:N, is one pipeline stage",
+            why=f"with --layout pipeline:{num_stages}, each machine, or each of HOST:N, is one pipeline stage",
             fix=f"name a multiple of {num_stages} in --hosts",
         )
     return num_processes // num_stages

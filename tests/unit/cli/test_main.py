@@ -55,7 +55,7 @@ def test_help_lists_commands(capsys: pytest.CaptureFixture[str]) -> None:
 def test_help_lists_common_commands_first(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command_line(["--help"]) == 0
     listed = re.findall(r"^  ([a-z][\w-]+) {2,}\S", capsys.readouterr().out, re.MULTILINE)
-    assert listed[:6] == ["run", "resume", "runs", "dashboard", "plan", "demo"]
+    assert listed[:4] == ["run", "resume", "invite", "join"]
     assert sorted(listed) == sorted(subcommand_names(""))
 
 
@@ -79,14 +79,14 @@ def test_run_help_is_short_and_names_full_help(
     assert run_command_line(["run", "--help"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) <= 24
-    assert {"--servers", "--layout", "--open"} <= {line.split()[0] for line in lines if line}
+    assert {"--hosts", "--open", "--auto", "--pace", "--servers"} <= {line.split()[0] for line in lines if line}
     assert lines[-1] == "All options: paceline run --help-all"
 
 
 @pytest.mark.parametrize("command", ["plan", "lr-find", "export flower"])
 def test_help_offers_no_torchrun_script_if_refused(capsys: pytest.CaptureFixture[str], command: str) -> None:
     assert run_command_line([*command.split(), "--help"]) == 0
-    assert "torchrun" not in capsys.readouterr().out
+    assert "unchanged" not in capsys.readouterr().out
 
 
 def test_lr_find_help_shows_default_steps(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,7 +158,10 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
         ("lanch train.py", ["fix:   paceline run train.py\n"]),
         ("runs text", ["unknown command 'text'", "fix:   paceline runs show text\n"]),
         ("run --config my.toml train.py", ["config file 'my.toml' cannot be read: No such file", "why:   every run"]),
-        ("run --pace synk train.py", ["unknown pace 'synk'", "fix:   paceline run --pace sync train.py\n"]),
+        (
+            "run --pace synk train.py",
+            ["unknown synchronization mode 'synk'", "fix:   paceline run --pace sync train.py\n"],
+        ),
         ("run --pace fast train.py", ["fix:   sync (default), quorum:2, bounded:4, async or local:16\n"]),
         ("run --pace quorum:5 train.py", ["fix:   paceline run --workers 5 --pace quorum:5 train.py\n"]),
         ("run train.py --pace quorum:5", ["fix:   paceline run --workers 5 --pace quorum:5 train.py\n"]),

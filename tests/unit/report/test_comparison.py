@@ -53,7 +53,7 @@ def test_advice_recommends_fastest_config_after_two_seeds(tmp_path: Path) -> Non
     )
     comparison = compare_runs([slow, quick])
     assert [row["seconds_to_common_loss"] for row in comparison.metrics_by_config().values()] == [[99.0], [49.5]]
-    result = f"reached a loss of {comparison.lowest_loss_reached_by_all:.3g} 2.0 times as fast as sync, the second best"
+    result = f"reached a loss of {comparison.lowest_loss_reached_by_all:.3g} 2.0× faster than sync, the second best"
     assert format_recommendation(comparison).startswith(f"no recommendation from one seed: async {result}; ")
     again = (
         write_run(tmp_path, falling_losses(4.0), seed=1),
@@ -93,7 +93,7 @@ def test_runs_share_row_only_if_only_seed_differs(tmp_path: Path) -> None:
 
 def test_notes_flag_unequal_updates_and_ineffective_seeds(tmp_path: Path) -> None:
     same = [write_run(tmp_path, falling_losses(4.0), seed=seed) for seed in (0, 1)]
-    assert ["all seeds gave the same losses at sync" in note for note in list_caveats(compare_runs(same))] == [True]
+    assert ["all seeds gave the same losses with sync" in note for note in list_caveats(compare_runs(same))] == [True]
     mixed = compare_runs([same[0], write_run(tmp_path, falling_losses(3.0), pace="async")])
     assert ["divide batch_size" in note for note in list_caveats(mixed)] == [True]
 

@@ -478,7 +478,7 @@ def check_job_supports_embeddings(job: Job) -> None:
     if option := next((option for option, is_set in unsupported.items() if is_set), ""):
         raise ConfigError(
             f"paceline.Embedding does not work with {option}",
-            why="embedding servers apply each gradient as it is, at --pace sync, quorum:K, bounded:S or async",
+            why="embedding servers apply each gradient as it is, with --pace sync, quorum:K, bounded:S or async",
             fix="leave that option out; or use nn.Embedding(..., sparse=True) if the number of ids is known",
             refused_flag=option,
         )

@@ -116,7 +116,7 @@ class RemotePipelinedModel(PipelinedModel):
         is_training = any(layer.module.training for layer in self._layers)
         if not torch.is_grad_enabled() or (not is_training and self._describe_layer_change()):
             return self._evaluate(original_call)
-        why = "other hosts compute them, so each batch must use them in the same way, with their own parameters"
+        why = "other machines compute them, so each batch must use them in the same way, with their own parameters"
         if not self._stages.released_name:
             try:
                 return run_with_deferred_layers(self._layers, original_call, self.compute_layers)

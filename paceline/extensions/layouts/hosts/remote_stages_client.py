@@ -97,7 +97,7 @@ class RemoteStagesClient:
         if changed in self._buffer_names:
             raise ConfigError(
                 f"the script has assigned a new tensor to the buffer {changed}",
-                why="a process on another host computes this layer, and has the old tensor",
+                why="a process on another machine computes this layer, and has the old tensor",
                 fix=f"copy the values into the buffer: model.get_buffer({changed!r}).copy_(new)",
             )
         return self, changed

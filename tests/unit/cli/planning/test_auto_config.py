@@ -55,7 +55,7 @@ def test_auto_workers_is_measured_once_per_script_and_arguments(capsys: pytest.C
     assert machine.run(workers="auto").workers == 2
     assert [(job.workers, str(job.pace)) for job in machine.tried] == [(count, "sync") for count in (1, 1, 2, 1)]
     (kept,) = Path("runs/plans").iterdir()
-    why = "1.9 times as fast as one process at the same global batch"
+    why = "1.9× faster than one process at the same global batch"
     line = f"auto  --workers 2: {why} (kept in {kept}; delete it to measure again)\n"
     assert line in capsys.readouterr().out
 
@@ -88,7 +88,7 @@ def test_auto_takes_one_process_if_workers_gain_only_by_larger_batch(capsys: pyt
     assert machine.run(workers="auto").workers == 1
     assert machine.batch_factors == [1, 1, 1, 2, 1]
     assert (
-        "one process is fastest: 2 workers are 0.8 times as fast as one process at the same global batch; "
+        "one process is fastest: 2 workers are 0.8× as fast as one process at the same global batch; "
         "with 2 times the batch_size, one process trains 250 samples/s"
     ) in capsys.readouterr().out
 

@@ -61,7 +61,7 @@ def test_plan_shows_command_for_best_config(capsys: pytest.CaptureFixture[str]) 
     ]
     assert [way["global_batch"] for way in answer["ways"]] == [10, 10, 19, None, 19, 19, 20]
     assert answer["command"] == "paceline run --workers 2 --split-batches train.py --lr 0.1"
-    assert str(answer["why"]).startswith("1.9 times as fast as one process")
+    assert str(answer["why"]).startswith("1.9× faster than one process")
     assert all(job.steps is None and job.run_dir != Path("runs") for job in engine.jobs)
     assert not Path("runs").exists()
 
@@ -131,11 +131,11 @@ def with_equal_batch(speeds: tuple[float, ...], equal_batch_speed: float) -> lis
 @pytest.mark.parametrize(
     ("speeds", "equal_batch_speed", "taken", "why"),
     [
-        ((100, 100, 180, 0, 0, 90), 120, "2 workers, sync", "1.5 times as fast as one process at the same global"),
-        ((100, 100, 140, 150, 130, 90), 200, "one process, 2 threads", "one process is fastest: 2 workers are 0.7 "),
+        ((100, 100, 180, 0, 0, 90), 120, "2 workers, sync", "1.5× faster than one process at the same global"),
+        ((100, 100, 140, 150, 130, 90), 200, "one process, 2 threads", "one process is fastest: 2 workers are 0.7×"),
         ((100, 100, 140, 0, 0, 90), 133, "one process, 2 threads", "several workers gain too little: 2 workers are"),
         ((100, 100, 140, 0, 0, 120), 200, "2 workers, split batches", "batch_size, one process trains 200 samples/s"),
-        ((100, 100, 140, 225, 0, 90), 150, "2 workers, async", "1.5 times as fast as the best configuration"),
+        ((100, 100, 140, 225, 0, 90), 150, "2 workers, async", "1.5× faster than the best configuration"),
         ((100, 100, 140, 0, 0, 90), 0, "2 workers, sync", "with a batch of 64; it could not be measured with 128"),
     ],
 )
@@ -196,7 +196,7 @@ def test_layout_is_tried_only_if_workers_lack_memory() -> None:
     way, why = choose_best(measured_candidates((100, 100, 130), free_bytes=int(1.9 * GB)))
     assert way.job.layout == "pipeline:2"
     assert why == (
-        "1.3 times as fast as one process at the same global batch; one takes 1 GB, too much to have one in each worker"
+        "1.3× faster than one process at the same global batch; one takes 1 GB, too much to have one in each worker"
     )
     too_large = replace(initial_candidates(Job("x"), 16)[0], failure=NO_MEMORY)
     assert [way.job.layout for way in multi_process_candidates(too_large, None, 8, 100 * GB)] == ["pipeline:4"]
@@ -257,8 +257,8 @@ def test_prediction_starts_from_fastest_sync_config() -> None:
     other = PeerHost("node7", NetworkSpeeds("1", 0.0003, 118.0, 118.0, 70.0))
     assert other.speedup_prediction_lines(found) == [
         "link  node7: 70 MB/s each way at once, 0.30 ms",
-        "  two machines, sync                0.3 to 0.3 times as fast as this one at sync, predicted",
-        "  two machines, sync, --codec int4  1.0 to 1.6 times as fast as this one at sync, predicted",
+        "  two machines, sync                0.3 to 0.3× this machine's speed in sync mode, predicted",
+        "  two machines, sync, --codec int4  1.0 to 1.6× this machine's speed in sync mode, predicted",
         "      this one alone has half the global batch, and could not be measured at that of both",
         "      if the other machine is as fast as this one, with 2 workers on each:",
         "      --hosts localhost:2,node7:2",

@@ -67,7 +67,7 @@ def test_request_to_finished_run_raises(was_there: bool, tmp_path: Path) -> None
     if was_there:
         with serve_requests(tmp_path):
             pass
-    with pytest.raises(UsageError, match="is not going on"):
+    with pytest.raises(UsageError, match="is not running"):
         send_control_request(tmp_path, messages.ScaleRequest(2))
 
 

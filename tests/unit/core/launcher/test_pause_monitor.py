@@ -50,7 +50,7 @@ def test_pause_without_transfer_has_no_bytes_and_no_notice(run_state):
 
 
 @pytest.mark.parametrize(
-    ("num_steps", "is_awaited", "expected"), [(0, False, ["resuming"]), (5, True, ["regrouping"]), (5, False, [])]
+    ("num_steps", "is_awaited", "expected"), [(0, False, ["resuming"]), (5, True, ["resynchronizing"]), (5, False, [])]
 )
 def test_transfer_of_state_is_pause_unless_others_train(run_state, num_steps, is_awaited, expected):
     run_state.wait_reasons[0] = AWAITS_PEERS * is_awaited

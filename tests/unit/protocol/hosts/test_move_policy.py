@@ -145,7 +145,7 @@ def test_slow_link_returns_rank_and_period_and_is_tried_ever_more_rarely() -> No
     run = start_with(laptop=Guest(megabits=2))
     run.advance(90)
     assert (run.active, run.tuner.tuning) == ([], Tuning(0, "int8"))
-    assert run.lines[0].startswith("laptop waits: a step of the run took 30")
+    assert run.lines[0].startswith("laptop is paused: a step of the run took 30")
     run.advance(1500)
     assert [line.rpartition("; ")[2] for line in run.lines] == [
         "it is tried again in 8 min",
@@ -161,7 +161,7 @@ def test_only_slow_machine_of_two_waits() -> None:
     run.advance(120)
     (line,) = run.lines
     assert run.active == ["fast"]
-    assert line.startswith("slow waits: ")
+    assert line.startswith("slow is paused: ")
     assert "(it computes a step in " in line
 
 
@@ -218,4 +218,7 @@ def test_machine_of_wrapped_script_waits_if_measured_speed_falls(samples_per_s: 
         ranks = RankLocations(names=frozenset(["first", "laptop"][: 1 + has_joined]), ready_names=["laptop"])
         if change := policy.update(ranks, run, LIMITS, tuning, now_s):
             lines.append(change.reason.partition(" (")[0])
-    assert lines == ["laptop waits: the run trained on 100.0 samples a second without it, and 70.0 with it"] * num_waits
+    assert (
+        lines
+        == ["laptop is paused: the run trained on 100.0 samples a second without it, and 70.0 with it"] * num_waits
+    )

@@ -69,14 +69,19 @@ def test_slow_link_gets_longer_period_and_stronger_codec_and_both_return() -> No
     )
     assert (slow_s, slow.tuning, back_s, back.tuning) == (5, Tuning(1, "int4"), 130, START)
     assert slow.reason == (
-        "averages every 8 steps with int4: an average takes 30.6 s with int8 (d has 9.5 Mbit/s), and a step 3.0 s"
+        "averages every 8 steps with int4: an averaging round takes 30.6 s with int8 (d has 9.5 Mbit/s), and a step "
+        "3.0 s"
     )
 
 
 @pytest.mark.parametrize(
     ("run", "waiting", "why"),
     [
-        (cluster(steps_s=(3, 3, 9, 3)), "c", "it computes a step in 9.0 s instead of 3.0 s, and the run is 2.2 times"),
+        (
+            cluster(steps_s=(3, 3, 9, 3)),
+            "c",
+            "it computes a step in 9.0 s instead of 3.0 s, and the run is 2.2× faster",
+        ),
         (cluster(steps_s=(3, 9, 9, 3)), "bc", "it computes"),
         (cluster(megabits=(95, 95, 95, 1)), "d", "it sends at 1 Mbit/s and receives at 1 Mbit/s"),
         (cluster((3, 3, 3, None), (95, 95, 95, 0.2)), "d", "it sends"),

@@ -105,7 +105,7 @@ def test_dedicated_server_host_runs_no_workers() -> None:
 
 
 def test_job_without_workers_is_refused() -> None:
-    with pytest.raises(UsageError, match="all 4 processes are on the servers' host") as raised:
+    with pytest.raises(UsageError, match="all 4 processes are on the servers' machine") as raised:
         build_job_from_options(coordinator_config((4,), servers=2, servers_apart=True))
     assert "--nnodes N" in raised.value.fix
 
@@ -132,17 +132,22 @@ def test_multiple_server_hosts_run_no_workers() -> None:
         (
             (3, 4),
             {},
-            "all 7 processes are on 2 hosts: no host is left for workers",
-            "on 3 hosts",
+            "all 7 processes are on 2 machines: no machine is left for workers",
+            "on 3 machines",
         ),
         (
             (7,),
             {},
-            "server-hosts is own:2, and all 7 processes are on one host: no host is left for workers",
-            "on 3 hosts",
+            "server-hosts is own:2, and all 7 processes are on one machine: no machine is left for workers",
+            "on 3 machines",
         ),
-        ((2, 1, 2), {}, "host 1 needs 2 processes for its servers, and has 1 process", "--nproc-per-node 2 there"),
-        ((2, 1, 2), {"server_hosts": 5}, "server-hosts is own:5, and all 5 processes are on 3 hosts", "on 6 hosts"),
+        ((2, 1, 2), {}, "machine 1 needs 2 processes for its servers, and has 1 process", "--nproc-per-node 2 there"),
+        (
+            (2, 1, 2),
+            {"server_hosts": 5},
+            "server-hosts is own:5, and all 5 processes are on 3 machines",
+            "on 6 machines",
+        ),
         ((2, 1, 2), {"server_hosts": "2"}, "server-hosts is '2'; it must be an integer", ""),
         ((2, 1, 2), {"server_hosts": -1}, "server-hosts is -1; it must be 0 or more", ""),
         ((2, 2, 2), {"servers_apart": False}, "server-hosts is 2; under torchrun it must be own:2", "own:2"),
@@ -228,5 +233,5 @@ def test_init_accepts_only_job_options(name: str) -> None:
 
 
 def test_init_refuses_unknown_pace_in_single_process() -> None:
-    with pytest.raises(UsageError, match="unknown pace 'fast'"):
+    with pytest.raises(UsageError, match="unknown synchronization mode 'fast'"):
         init(pace="fast")
