@@ -61,6 +61,8 @@ def describe_custom_optimizer_state(
     """Runs trial steps to find out which state a custom optimizer keeps, including numbers that it changes in
     ``param_groups``. Raises ConfigError if workers cannot share that state.
     """
+    if not layout.entries:  # the optimizer has only dynamic embeddings, whose servers keep its state
+        return ()
     try:
         # A compiled step would be compiled anew for each trial, and use up its limit of recompilations.
         with step_collectives.refuse_in_trial(optimizer_class.__name__), torch.compiler.set_stance("force_eager"):

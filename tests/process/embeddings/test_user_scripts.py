@@ -63,3 +63,23 @@ def test_last_checkpoint_is_kept_only_if_rows_are_unsaved(runner: Runner, habit:
     is_reported = "has not saved the rows" in done.out + done.err
     is_kept = runner.paceline("rows", "--output", "model.safetensors").code == 0
     assert is_reported == is_kept == (habit == "forgets")
+
+
+ONLY_TABLE = """
+import torch, paceline
+table, ids = paceline.Embedding(2), torch.arange(2)
+table.load_rows(ids, torch.ones(2, 2))
+optimizer = paceline.RowAdagrad(table.parameters(), lr=0.25)
+table, optimizer, loader = paceline.init().wrap(table, optimizer, torch.utils.data.DataLoader(ids))
+for batch in loader:
+    table(batch).mean().backward()
+    optimizer.step()
+print(table(ids).tolist())
+"""
+
+
+def test_row_adagrad_needs_no_dense_parameter(runner: Runner) -> None:
+    """Adagrad's first step moves each value by the learning rate."""
+    ended = runner.run(ONLY_TABLE, "--workers", "2")
+    assert ended.code == 0, ended.err
+    assert "[[0.75, 0.75], [0.75, 0.75]]" in ended.log(0)
