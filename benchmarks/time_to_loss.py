@@ -179,7 +179,7 @@ def measure(
                 measure_faults(comparison, row, seed, options)
             else:
                 results.append(score := comparison.score(row, seed))
-                print(f"  {score.speedup:.2f} times as soon", flush=True)
+                print(f"  {score.speedup:.2f}× faster than one machine", flush=True)
         except (TrialError, ArithmeticError) as error:
             print(f"error: {error}", file=sys.stderr)
             exit_code = 1
@@ -195,7 +195,7 @@ def measure_faults(comparison: LossComparison, row: Row, seed: int, options: arg
     print(f"{outcome.output if options.verbose else ''}\n{fault_costs.format_costs(outcome.costs)}\n", flush=True)
     print(f"  loss {outcome.loss:.3f} after {outcome.total_s:.0f} s", flush=True)
     speedup = comparison.seconds_alone(outcome.loss, seed) / outcome.total_s
-    print(f"  {speedup:.2f} times as soon as one undisturbed machine")
+    print(f"  {speedup:.2f}× faster than one undisturbed machine")
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ _STYLES = {  # label, colour, line
     "ddp": ("DDP", "#d55e00", "-"),
     "powersgd": ("DDP with PowerSGD", "#e69f00", "-"),
     "diloco": ("torchft's DiLoCo", "#009e73", "-"),
-    "limit": ("the limit: a free exchange", "gray", ":"),
+    "limit": ("ideal: no communication", "gray", ":"),
 }
 
 
@@ -31,7 +31,7 @@ def group_scores(scores: Iterable[Score]) -> dict[str, dict[str, list[Score]]]:
 
 
 def format_table(rows: Mapping[str, Sequence[Score]]) -> str:
-    titles = ["", "times as soon", "its steps alone", "seeds", "learning rate", "loss", "seconds"]
+    titles = ["", "speed-up", "its steps alone", "seeds", "learning rate", "loss", "seconds"]
     titles += ["start", "batches", "rest of the steps", "evaluations", "end", "CPU seconds a step", "load"]
     lines = [titles, ["---"] * len(titles)]
     for row, scores in _fastest_first(rows):
@@ -79,7 +79,7 @@ def draw_losses(title: str, rows: Mapping[str, Sequence[Score]], path: Path) -> 
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)
     figure.suptitle(title, fontsize=10)
-    figure.legend(loc="outside right center", title="times as soon at the same loss", frameon=False)
+    figure.legend(loc="outside right center", title="speed-up to the same loss", frameon=False)
     figure.savefig(path)
 
 
