@@ -28,7 +28,7 @@ PATH = re.compile(r"`([\w./-]+(?:\.py|/))`")
 VARIABLE = re.compile(r"(\w+)=(.*)", re.DOTALL)
 INSTALLED_EXAMPLE = re.compile(r"-m paceline\.examples\.(\w+)")  # only a wheel has the examples in the package
 # Programs whose options are not checked.
-OTHERS = {".", "pip", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "ssh", "flwr"}
+OTHERS = {".", "pip", "uv", "conda", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "ssh", "flwr"}
 
 PAGES = [*readme.MANUAL, readme.EXAMPLES, *readme.CHINESE_MANUAL]
 pages = pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -126,9 +126,9 @@ def test_both_readmes_show_same_commands() -> None:
         (
             readme.ENGLISH,
             "Methods",
-            "data parallel,parameter server,model parallel,asynchronous SGD,load balancing,linear regression",
+            "data parallel,parameter server,model parallel,asynchronous SGD,load balancing,linear regression,compression",
         ),
-        (readme.CHINESE, "方法", "数据并行,参数服务器,模型并行,异步,负载均衡,线性回归"),
+        (readme.CHINESE, "方法", "数据并行,参数服务器,模型并行,异步,负载均衡,线性回归,压缩"),
     ],
     ids=["english", "chinese"],
 )
@@ -225,3 +225,11 @@ def test_ddp_diff_matches_examples() -> None:
     for sign, name in (("-", "mlp_ddp.py"), ("+", "mlp.py")):
         shown = "".join(f"{line[1:]}\n" for line in diff.splitlines() if line.startswith(sign))
         assert shown in (ROOT / "examples" / name).read_text(encoding="utf-8"), name
+
+
+def test_guides_link_to_no_design_page() -> None:
+    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
+    menu = [page for section in sections for pages in section.values() for page in pages]
+    guides = menu[1 : menu.index("cli.md")]
+    assert guides
+    assert [page for page in guides if "](design/" in (ROOT / "docs" / page).read_text(encoding="utf-8")] == []

@@ -115,10 +115,10 @@ def test_ci_reaches_every_case_and_always_runs_documented_tests(tmp_path: Path) 
 
 
 def test_every_promise_of_readme_has_documented_test() -> None:
-    rows = [line for line in read_section("README.md", "Promises").splitlines() if line.startswith("| ")][1:]
+    promises = re.findall(r"^(\d+)\. ", read_section("README.md", "Promises"), re.MULTILINE)
     numbers = re.findall(r"\(promise (\d+)\) \| `tests/", (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))
-    assert rows
-    assert set(map(int, numbers)) == set(range(1, len(rows) + 1))
+    assert promises
+    assert set(numbers) == set(promises)
 
 
 def test_every_release_has_documented_resume() -> None:

@@ -108,6 +108,6 @@ def test_fastai_stops_and_says_that_it_has_no_checkpoint(runner: Runner) -> None
     "programs", [pytest.param(PROGRAMS, marks=pytest.mark.slow), pytest.param(RARE_PROGRAMS, marks=pytest.mark.long)]
 )
 def test_manual_lists_tested_versions(programs: dict[str, list[str]]) -> None:
-    manual = (ROOT / "docs/unchanged-scripts.md").read_text()
+    manual = (ROOT / "docs/compatibility.md").read_text()
     for name in {name for names in programs.values() for name in names}:
         assert f"{name} {'.'.join(installed_version(name).split('.')[:2])}" in manual.lower()
