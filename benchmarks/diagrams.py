@@ -148,7 +148,7 @@ def machines() -> Diagram:
 def networks() -> Diagram:
     """Between which machines gradients travel."""
     picture = Diagram("Gradients go from each machine to each, to the coordinator, or to servers", 190)
-    for x, title, centre in ((73, "sync, local, overlap", ""), (220, "other paces", "C"), (367, "with servers", "S")):
+    for x, title, centre in ((73, "sync, local, overlap", ""), (220, "other modes", "C"), (367, "with servers", "S")):
         corners = [(x, 34.0), (x - 44, 110.0), (x + 44, 110.0)]
         middle = (x, 78.0)
         pairs = [(corners[i], corners[(i + 1) % 3]) for i in range(3)] if not centre else [(c, middle) for c in corners]

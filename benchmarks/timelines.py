@@ -1,4 +1,4 @@
-"""Draws what three workers do at each pace, one of them slower: docs/images/paces.svg.
+"""Draws what three workers do in each mode, one of them slower: docs/images/paces.svg.
 
     python -m benchmarks.timelines
 
@@ -65,7 +65,7 @@ def draw(runs: dict[str, list[Spans]]) -> Diagram:
     left, bar, row = 72, 348, 14  # pixels: where bars begin, how long SHOWN_S is, height of a worker's row
     each = 3 * row + 32
     picture = Diagram(
-        "What three workers do at each pace; worker 2 takes twice as long for a batch", each * len(runs) + 40
+        "What three workers do in each mode; worker 2 takes twice as long for a batch", each * len(runs) + 40
     )
     for place, (pace, workers) in enumerate(runs.items()):
         top = 26 + each * place
