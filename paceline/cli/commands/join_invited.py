@@ -95,5 +95,5 @@ def _train_until_done(client: JoinClient, num_workers: int) -> None:
         except RunUnavailableError as error:
             if (reason := error.what.partition(": ")[0]) != last_reason:
                 last_reason = reason
-                print(f"{reason}; this machine waits, also for a resume. Ctrl-C leaves", flush=True)
+                print(f"{reason}; this machine waits until the run is reachable or resumed. Ctrl-C leaves", flush=True)
         time.sleep(_RETRY_INTERVAL_S)

@@ -172,7 +172,7 @@ class JoinedMachine:
                     self._console.log(f"this machine has trained on {format_percent(fraction)} of the samples")
             elif own := sum(each.samples for each in info.worker_times if each.host == name):
                 share = format_percent(own / sum(each.samples for each in info.worker_times))
-                self._console.log(f"this machine has trained on {own:,} samples, {share} of all")
+                self._console.log(f"this machine has trained on {own:,} samples ({share}) since the run last started")
 
 
 def _removal_error(output: str, leader_name: str) -> HostError:

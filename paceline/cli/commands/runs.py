@@ -219,7 +219,10 @@ def _run_detail_rows(state: KnownRunState) -> list[tuple[str, str]]:
         rows += [("standby", notice.text) for notice in notices if notice.subkind == "standby"][-1:]
     comparisons = [notice for notice in notices if notice.kind == "compared"]
     rows += [("first step", notice.text.removeprefix("first step ")) for notice in comparisons[-1:]]
-    for notice in [notice for notice in notices if not notice.is_detail][-MAX_NOTICES_SHOWN:]:
+    events = [notice for notice in notices if not notice.is_detail]
+    if len(events) > MAX_NOTICES_SHOWN:
+        rows.append(("events", f"the last {MAX_NOTICES_SHOWN} of {len(events)}:"))
+    for notice in events[-MAX_NOTICES_SHOWN:]:
         rows.append(("event", f"{formatting.format_duration(notice.time_s)} after the start: {notice.text}"))
     files = {"plot": "plots/loss.png", "all events": "events.jsonl", "logs": "logs", "config": "config.toml"}
     for name, relative_path in files.items():

@@ -63,6 +63,7 @@ _AUTOCAST_HINT = (
 FOREIGN_FLAG_HINTS = {  # Option of other training tools -> why paceline has no such option, and what to do instead.
     "--resume": ("another command continues the last run, with its script and options", "paceline resume"),
     **dict.fromkeys(("--precision", "--mixed-precision", "--amp", "--bf16", "--fp16"), _AUTOCAST_HINT),
+    **dict.fromkeys(("--compress", "--compression"), ("--codec compresses what machines exchange", "--codec int8")),
 }
 _OTHER_LAUNCHERS = ("launch", "torchrun", "accelerate", "python", "python3", "mpirun", "train", "start", "exec")
 

@@ -169,6 +169,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
             "run --workers 0 train.py",
             ["workers is 0; it must be 1 or more", "fix:   paceline run --workers 1 train.py"],
         ),
+        ("run --compress int8 train.py", ["fix:   --codec int8\n"]),
         ("run --workers two train.py", ["--workers is 'two'; it must be an integer"]),
         ("run --servers-apart train.py", ["run --engine ray --servers 1 --server-hosts own train.py\n"]),
         ("run --server-hosts own:2 train.py", ["run --engine ray --servers 2 --server-hosts own:2 train.py\n"]),
