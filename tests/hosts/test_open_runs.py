@@ -17,6 +17,7 @@ import pytest
 
 from paceline.protocol.hosts.invitations import parse_invitation
 from paceline.starters.invitations.join_listener import EMBEDDINGS_REASON
+from tests.support import readme
 from tests.support.ddp.commands import Oracle
 from tests.support.ddp.commands import oracle as oracle
 from tests.support.ddp.gates import Gate
@@ -475,3 +476,18 @@ def test_ranks_keep_training_until_joined_machine_has_imported(start: Start, ora
     ended = running.end()
     assert ended.code == 0, ended.out + ended.err
     assert_close(read_outcome(machines.disks[0]).ranks[0], oracle("ddp_loop.py", 2).ranks[0])
+
+
+def test_readme_compression_command_sends_less_than_third_of_gradients(start: Start) -> None:
+    (command,) = (each for each in readme.table_commands(readme.ENGLISH.read_text("utf-8")) if "--codec" in each)
+    machines = start(2, [1])
+    shutil.copytree(readme.ROOT / "examples", machines.disks[0] / "examples")
+    running = machines.paceline(0, *command.split()[1:])
+    running.wait_for_output("1 of 2 machines")
+    joined = join(machines, 1)
+    ended = running.end()
+    assert (ended.code, joined.end().code) == (0, 0), ended.err
+    (path,) = machines.disks[0].glob("runs/*/summary.json")
+    summary = json.loads(path.read_text())
+    gradient_bytes = 4000 * float(re.search(r"(\S+) k parameters", ended.out + ended.err)[1])
+    assert 0 < summary["bytes_sent"] / summary["steps"] < 2 * gradient_bytes / 3
