@@ -39,7 +39,8 @@ def test_readme_commands_train_on_invited_machine(start_user) -> None:
 
     assert float(running.wait_for(r"test accuracy: ([\d.]+)")[1]) > 0.9
     joined.wait_for("this machine has trained on")
-    # On a loaded computer, --auto may find that the run is faster without the second machine.
-    user.read_equal_replicas([0] if "this machine is paused" in joined.output else [0, 1])
+    # On a loaded computer, --auto may pause the second machine, and may try it again before the end.
+    is_paused = "this machine is paused" in joined.output and not any(user.machines.homes[1].glob("weights-*"))
+    user.read_equal_replicas([0] if is_paused else [0, 1])
     user.assert_quiet()
     user.type(user.read_fix(invite)).end()  # too late for another machine
