@@ -98,7 +98,8 @@ programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, 
 	@$(call MAKE_OVERLAY,$(PROGRAMS))
 	@$(PROGRAMS)/bin/python -m pip install -qq --no-compile -c constraints.txt -e '.[test-programs]'
 	@$(PROGRAMS)/bin/python -m pip install -qq --no-compile -c constraints.txt --no-deps fastai torchtune
-	@$(PROGRAMS)/bin/python -m pytest --numprocesses $(CORES) --dist worksteal -m "" tests/process/ddp/test_programs.py $(ARGS)
+	@$(PROGRAMS)/bin/python -m pytest --numprocesses $(CORES) --dist worksteal -m "" tests/process/ddp/test_programs.py \
+	  tests/process/test_recipes.py $(ARGS)
 
 # Not in .venv, where other libraries would find the trackers and log to them in later tests.
 trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflow and Trackio
