@@ -126,7 +126,8 @@ def test_both_readmes_show_same_commands() -> None:
         (
             readme.ENGLISH,
             "Methods",
-            "data parallel,parameter server,model parallel,asynchronous SGD,load balancing,linear regression,compression",
+            "data parallel,parameter server,model parallel,asynchronous SGD,load balancing,linear regression,"
+            "compression",
         ),
         (readme.CHINESE, "方法", "数据并行,参数服务器,模型并行,异步,负载均衡,线性回归,压缩"),
     ],
