@@ -204,9 +204,8 @@ class Job:
     pace: Pace = Option(  # noqa: RUF009 - immutable
         "--pace MODE", ValueType(parse_pace, "a synchronization mode", "sync"), HelpGroup.COMMON, position=2,
         help="synchronization mode: sync, quorum:K (first K gradients), bounded:S (at most S steps apart), async, "
-        "async:H, local:H (average every H steps), local:H:nesterov (DiLoCo), "
-        "overlap:H (average while computing), auto (chosen from measured speeds; with --hosts or --open, adjusted "
-        "during the run)",
+        "async:H, local:H (average every H steps), local:H:nesterov (DiLoCo), overlap:H (average while computing), "
+        "auto (chosen from measured speeds). With --hosts or --open, auto keeps adjusting the mode",
         may_follow_script=True, plan_baseline=Sync(),
         needs_wrap=ALL_RANKS_STEP, works_without_wrap=lambda job: job.pace.averages_parameters,
     ).with_default(Sync())
@@ -251,7 +250,7 @@ class Job:
     ray_address: str | None = Option(
         "--ray-address ADDRESS", TEXT, HelpGroup.MACHINES, position=4,
         help="address of the Ray cluster",
-        default_help="the one Ray finds, else a new one here",
+        default_help="the cluster that Ray finds, else a new local one",
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --engine ray --ray-address ADDRESS SCRIPT",
     ).with_default(None)
@@ -284,7 +283,7 @@ class Job:
     party: str | None = Option(
         "--party NAME=KEY", TEXT, HelpGroup.FURTHER,
         help="train with another data owner, who has table NAME and the same key file KEY (see paceline join); for "
-        "several: A=KEY,B=KEY",
+        "several owners: A=KEY,B=KEY",
         default_help="",
         is_repeatable=True,
         needs_wrap=NEEDS_COLUMNS,
@@ -293,13 +292,13 @@ class Job:
     interface: str | None = Option(
         "--interface WHICH", TEXT, HelpGroup.MACHINES,
         help="network that workers connect to: interface name, address or subnet",
-        default_help="the one that SSH or Ray uses",
+        default_help="the network that SSH or Ray uses",
         identifies_job=False, needs_several_hosts=True,
     ).with_default(None)
     port: int = Option(
         "--port N", integer(0, 2**16 - 1), HelpGroup.MACHINES,
-        help="port to listen on: with --hosts or --open, a machine needs only this one; otherwise each worker needs "
-        "one, from N upward",
+        help="port to listen on. With --hosts or --open, each machine needs only port N. Otherwise each worker needs "
+        "its own port, from N upward",
         default_help="any free port; 29500 with --open",
         identifies_job=False, needs_several_hosts=True,
     ).with_default(0)
@@ -316,8 +315,8 @@ class Job:
     ).with_default(False)
     server_hosts: int = Option(
         "--server-hosts N", SERVER_HOSTS, HelpGroup.MACHINES,
-        help="number of machines for the parameter servers; own gives them a machine without workers, and own:N gives "
-        "them N such machines",
+        help="number of machines for the parameter servers. The value own reserves one machine for servers only, and "
+        "own:N reserves N machines",
         default_help="one per server with Ray, else 1",
         may_follow_script=True, identifies_job=False,
         needs_wrap=OWN_OPTIMIZER, works_without_wrap=lambda job: job.server_hosts == 1,
@@ -337,7 +336,7 @@ class Job:
         "--compensate LAMBDA",
         number(f"a number from 0 to {MAX_COMPENSATION:g}", lambda x: 0 <= x <= MAX_COMPENSATION, DEFAULT_COMPENSATION),
         HelpGroup.TUNING,
-        help="correct stale gradients by delay compensation; its authors use 0.04 (bounded, async)",
+        help="correct stale gradients by delay compensation; the method's authors use 0.04 (bounded, async)",
         default_help="off",
         plan_baseline=None,
         needs_wrap=ALL_RANKS_STEP,
@@ -380,7 +379,7 @@ class Job:
     ).with_default("none")
     restarts: int = Option(
         "--restarts N", integer(0), HelpGroup.FAILURES,
-        help="replace a worker that crashes, at most N times in a row without progress",
+        help="replace a crashed worker up to N times in a row; the count resets after a finished step",
         identifies_job=False, plan_baseline=0,
     ).with_default(3)
     min_workers: int | None = Option(
@@ -397,14 +396,14 @@ class Job:
     ).with_default(600.0)
     checkpoint_every: int | str | None = Option(
         "--checkpoint-every N", STEPS_OR_DURATION, HelpGroup.FAILURES, position=1,
-        help="save a checkpoint every N steps, or at an interval such as 30s, 5m or 2h; never: only on a signal such "
-        "as Ctrl-C",
+        help="save a checkpoint every N steps, or at an interval such as 30s, 5m or 2h. With the value never, only a "
+        "signal such as Ctrl-C saves one",
         default_help="every 1 to 30 minutes",
         identifies_job=False, plan_baseline=NEVER,
     ).with_default(None)
     keep: int = Option(
         "--keep-checkpoints N", integer(1), HelpGroup.FAILURES, position=2,
-        help="number of checkpoints to keep, also when the run is done",
+        help="keep N checkpoints, even after the run is done",
         default_help="2, until the run is done",
         identifies_job=False,
     ).with_default(_DEFAULT_KEEP)
@@ -456,13 +455,13 @@ class Job:
     ).with_default(None)
     watch_gradients: int | None = Option(
         "--watch-gradients N", integer(1), HelpGroup.OUTPUT,
-        help="record each layer's gradient norm every N steps, and warn before it vanishes or explodes",
+        help="record each layer's gradient norm every N steps, and warn before a gradient vanishes or explodes",
         default_help="off",
         identifies_job=False,
     ).with_default(None)
     profile: int = Option(
         "--profile N", integer(0, MAX_PROFILED_STEPS), HelpGroup.OUTPUT,
-        help=f"record what each worker does in N steps, at most {MAX_PROFILED_STEPS}, in a file for "
+        help=f"profile N steps (at most {MAX_PROFILED_STEPS}) of each worker, and write a trace for "
         "https://ui.perfetto.dev",
         default_help="off",
         identifies_job=False,
@@ -471,7 +470,7 @@ class Job:
         "--adapt NUMBERS", parsed_by(parse_adapt), HelpGroup.SCALING, position=2,
         help="let paceline adjust these numbers during the run, to make it faster: workers, servers, pace (S of "
         "bounded:S, H of local:H); separate several by commas; workers:8 means at most 8",
-        default_help="workers with --workers auto",
+        default_help="none; --workers auto adapts the workers",
         identifies_job=False, plan_baseline=None,
         needs_wrap=FIXED_WORLD_SIZE_REASON, works_without_wrap=lambda job: job.adapt == "",
         instead_of_init="paceline run --adapt workers SCRIPT",
@@ -491,21 +490,21 @@ class Job:
     ).with_default(0.0)
     save_variables: int = Option(
         "--save-variables MB", integer(0, MAX_VARIABLES_MB), HelpGroup.RESTARTS,
-        help="restore the script's variables after a crash or a resume, up to MB megabytes plus 8 times the model's "
-        "size; 0 restores none",
+        help="size limit for the script's variables that are restored after a crash or a resume. The limit is MB "
+        "megabytes plus 8 times the model's size; 0 restores none",
         identifies_job=False,
         needs_wrap="a replaced or resumed worker continues from the script's saved variables",
         works_without_wrap=lambda job: job.save_variables != 0,
     ).with_default(256)
     allow_changes: bool = Option(
         "--allow-changes", SWITCH, HelpGroup.RESTARTS,
-        help="resume even if the data or the job has changed since the checkpoint, which may spoil the result",
+        help="resume even if the data or the job has changed since the checkpoint; this may spoil the result",
         identifies_job=False,
     ).with_default(False)
     script_kind: str | None = Option(
         "--script-kind KIND", one_of(SCRIPT_KINDS), HelpGroup.TORCHRUN,
         help=f"how the script is distributed: {', '.join(SCRIPT_KINDS)}; wrap is a script with run.wrap",
-        default_help="detected from its imports",
+        default_help="detected from the script's imports",
         identifies_job=False,
         instead_of_init="paceline run --script-kind wrap SCRIPT",
     ).with_default(None)
@@ -521,14 +520,16 @@ class Job:
     ).with_default(None)
     embedding_memory: str | None = Option(
         "--embedding-memory SIZE", SIZE, HelpGroup.FURTHER, position=3,
-        help="memory of each machine for the rows of paceline.Embedding, such as 8GB; other rows are on disk",
+        help="memory limit per machine for the rows of paceline.Embedding, such as 8GB; rows that do not fit go to "
+        "disk",
         default_help="half of the free memory",
         identifies_job=False,
     ).with_default(None)
     scale_lr: str | float | None = Option(
         "--scale-lr HOW", LR_SCALE, HelpGroup.TUNING, position=0,
         help="scale learning rates that were tuned for one worker: linear multiplies them by the number of workers n, "
-        "sqrt by its square root, auto by a measured factor from 1 to n; or give the factor (sync, local, overlap)",
+        "sqrt by the square root of n, and auto by a measured factor from 1 to n. You can also give a number (sync, "
+        "local, overlap)",
         default_help="off",
         plan_baseline=None,
     ).with_default(None)
@@ -546,8 +547,8 @@ class Job:
     ).with_default(())
     include_files: tuple[str, ...] = Option(
         "--include-files PATH", PATHS, HelpGroup.MACHINES,
-        help="copy this file or directory to the other machines, whatever its size, and use it instead of their own "
-        "version (repeatable)",
+        help="copy this file or directory to the other machines, whatever its size; they read the copy even if they "
+        "have their own version (repeatable)",
         default_help="none",
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --include-files PATH SCRIPT",
@@ -561,8 +562,9 @@ class Job:
     ).with_default(())
     advertise: str | None = Option(
         "--advertise HOST:PORT", TEXT, HelpGroup.MACHINES,
-        help="with --hosts or --open, the address and port that are forwarded to --port of this machine",
-        default_help="this machine's, as SSH sees it",
+        help="address that other machines connect to, if it is forwarded to this machine's --port (with --hosts or "
+        "--open)",
+        default_help="this machine's address, as SSH sees it",
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --port N --advertise HOST:PORT SCRIPT",
     ).with_default(None)
@@ -601,8 +603,8 @@ class Job:
     ).with_default(False)
     kv_cache: str | None = Option(
         "--kv-cache WHETHER", one_of(("on", "off")), HelpGroup.FURTHER, position=2,
-        help="whether Transformers models fill their key-value cache with --layout: on (their attention layers stay in "
-        "the worker) or off (a script that needs the cache fails)",
+        help="with --layout, whether Transformers models use their key-value cache: on (attention layers stay in the "
+        "first stage) or off (a script that needs the cache fails)",
         default_help="on if the script needs it",
         identifies_job=False,
     ).with_default(None)

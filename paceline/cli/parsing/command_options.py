@@ -82,7 +82,7 @@ DOCTOR_OPTIONS = {
     "--patches": "list the functions of Python, PyTorch and other libraries that paceline replaces",
 }
 SLURM_OPTIONS = {
-    "--nodes N": "number of machines that share the workers equally [default: 1]",
+    "--nodes N": "number of machines; each gets the same number of workers [default: 1]",
     "--output FILE": "file to write [default: standard output]",
 }
 K8S_OPTIONS = {"--image IMAGE": "container image", "--kind KIND": "trainjob, job or rayjob [default: trainjob]"}
@@ -96,7 +96,9 @@ DASHBOARD_OPTIONS = {
     "--output FILE": "write the page to one HTML file that needs no network, instead of serving it",
     "--port N": "port on 127.0.0.1; 0: any free one [default: 29780 if it is free]",
 }
-EMBEDDING_EXPORT_OPTION = {"--output FILE": "export TABLE to this safetensors file; without TABLE, the whole model"}
+EMBEDDING_EXPORT_OPTION = {
+    "--output FILE": "export TABLE to this safetensors file; without TABLE, export the whole model"
+}
 EXTRA_ARGUMENTS = {"ARGS": "arguments for the script"}
 SCRIPT_ARGUMENTS = {"SCRIPT": "a PyTorch script, unchanged or with run.wrap", **EXTRA_ARGUMENTS}
 WRAPPING_SCRIPT_ARGUMENTS = {"SCRIPT": "a script that calls run.wrap", **EXTRA_ARGUMENTS}

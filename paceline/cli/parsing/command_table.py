@@ -218,7 +218,7 @@ Examples:
         {"NAME": "text, linear, digits or columns [default: text]", **EXTRA_ARGUMENTS},
         merge_option_tables(
             TRAINING_OPTIONS,
-            {"Common": {"--compare": "also measure one process, to show the speedup (always for text)"}},
+            {"Common": {"--compare": "also measure one process, to show the speedup (the text demo always does)"}},
         ),
         """\
 Demos:
@@ -334,7 +334,7 @@ Examples:
     ),
     "simulate": Command(
         "paceline.cli.planning.simulate:run_simulate",
-        "Estimate the speed of up to 100,000 workers from runs with a few.",
+        "Estimate the speed of up to 100,000 workers from small runs.",
         "[OPTIONS] [RUN...]",
         {"RUN...": "measured runs, each by directory, name or part of its name [default: newest of its script]"},
         {"Options": SIMULATE_OPTIONS | RUN_DIR_OPTION | JSON_OPTION},
@@ -375,7 +375,7 @@ Examples:
         {
             "With an invitation": JOIN_OPTIONS,
             "With another data owner": {
-                "--key FILE": "key file that both owners have (paceline key)",
+                "--key FILE": "key file that both data owners share (see paceline key)",
                 **RUN_DIR_OPTION,
             },
         },

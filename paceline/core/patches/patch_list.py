@@ -23,13 +23,13 @@ def _in_each(modules: str, attributes: str) -> list[str]:
 
 COMMAND_OUTPUT = Patch(
     *_in_each("sys", "stdout stderr"),
-    when="in the command's own process and the coordinator",
+    when="in the paceline command's process and the coordinator",
     why="training survives a closed pipe or terminal",
 )
 NO_RAY_DASHBOARD = Patch(
     "ray._private.node:Node.start_api_server",
     when="while --engine ray starts a cluster of its own, unless RAY_USAGE_STATS_ENABLED is 1",
-    why="Ray's dashboard process asks cloud metadata addresses, even without usage statistics",
+    why="Ray's dashboard process would contact cloud metadata addresses, even with usage statistics off",
 )
 OUTPUT_TO_LOG = Patch(
     *_in_each("sys", "stdout stderr"),
@@ -39,23 +39,24 @@ OUTPUT_TO_LOG = Patch(
 SILENCED_OUTPUT = Patch(
     "sys:stdout",
     when="if a restarted script replays steps, or a script's loop continues after training has ended",
-    why="losses of steps that train nothing are not printed",
+    why="the script prints no losses for steps that do not update the model",
 )
 SHARED_INPUT = Patch(
     "sys:stdin",
     "os:get_terminal_size",
-    when="in each process that the launcher forks; the size only if the input is a terminal",
+    when="in each process that the launcher forks (get_terminal_size only if stdin is a terminal)",
     why="all workers read the same input, and progress bars fit the user's terminal",
 )
 SCRIPT_ARGUMENTS = Patch(
     "sys:argv",
     when="in each process in which paceline starts the script",
-    why="the script gets its own arguments, as from python",
+    why="the script gets the same arguments as under plain python",
 )
 RESERVED_SIGNALS = Patch(
     *_in_each("signal", "signal getsignal"),
     when="in each worker",
-    why="the script's handlers run between steps, and after the checkpoint of a stop, since they may end the script",
+    why="the script's signal handlers may exit, so they run only between steps. When the run stops, they run after "
+    "the checkpoint is saved",
 )
 SIGNAL_TRACEBACKS = Patch(
     "faulthandler:register",
@@ -65,12 +66,13 @@ SIGNAL_TRACEBACKS = Patch(
 DETACHED_RESOURCE_TRACKER = Patch(
     "multiprocessing.util:spawnv_passfds",
     when="in each worker",
-    why="Python's resource tracker is not killed with a crashed worker's children, so it frees their shared memory",
+    why="Python's resource tracker survives a worker's crash, and frees the shared memory of that worker's child "
+    "processes",
 )
 REPORTED_EXIT = Patch(
     "os:_exit",
     when=_IN_LOCAL_WORKERS,
-    why="the launcher does not take the script's exit for a crash",
+    why="the launcher does not mistake the script's exit for a crash",
 )
 REPORTED_EXCEPTION = Patch(
     "sys:excepthook",
@@ -80,7 +82,7 @@ REPORTED_EXCEPTION = Patch(
 FORKED_CHILDREN = Patch(
     "multiprocessing.process:_children",
     when="when a process that the script has forked reaches the script's end",
-    why="its exit handlers do not end the worker's child processes",
+    why="the forked process's exit handlers do not end the worker's child processes",
 )
 SHIELDED_LOADERS = Patch(
     f"{_LOADER_ITERATOR}.__init__",
@@ -99,18 +101,18 @@ UNSEEDED_STREAMS = Patch(
     "datasets.iterable_dataset:IterableDataset.shuffle",
     "datasets.combine:_interleave_iterable_datasets",
     "webdataset.compat:WebDataset.__init__",
-    when="in each worker of a script with run.wrap and --data shared; for WebDataset from the first run.wrap on",
+    when="in each worker of a script with run.wrap and --data shared (WebDataset is patched at the first run.wrap)",
     why="a stream without a seed has the same order on all workers",
 )
 STREAM_THREADS = Patch(
     "datasets.iterable_dataset:concurrent",
     when="if a wrapped stream has a filter before shuffle or interleave_datasets",
-    why="the filter gets the samples in the same order on all workers, and not from several threads",
+    why="the filter runs in one thread, so it sees the samples in the same order on all workers",
 )
 LOADER_PROCESS_INFO = Patch(
     "torch.utils.data._utils.worker:_worker_info",
     when="where a stream is read by shard",
-    why="get_worker_info() describes the script's DataLoader and data set, not those that paceline reads them with",
+    why="get_worker_info() describes the script's DataLoader and data set, not paceline's internal ones",
 )
 
 # --- files ---
@@ -131,7 +133,8 @@ SNAPSHOT_IMPORTS = Patch(
 SNAPSHOT_READS = Patch(
     *_in_each("builtins io", "open"),
     "os:stat",
-    when="in a process that starts after a file of the script has changed, or on a machine where one differs",
+    when="in a process that starts after one of the script's files has changed, or whose machine has a different "
+    "version of such a file",
     why="settings files are read as they were when the run started",
 )
 RECORDED_INPUTS = Patch(
@@ -142,12 +145,12 @@ RECORDED_INPUTS = Patch(
 )
 ATOMIC_SAVE = Patch(
     "torch:save",
-    when="in each worker that the launcher forks, unless the run is limited to one; in all of an unchanged script",
+    when="in all workers of an unchanged script; also in forked workers, if the run can have several workers",
     why="workers that save to one file do not damage it",
 )
 REPORTED_WRITES = Patch(
     "sys:addaudithook",
-    when="in each worker that the launcher forks, unless the run is limited to one or the script is unchanged",
+    when="in each forked worker of a script with run.wrap, if the run can have several workers",
     why="the launcher warns if several workers write one file",
 )
 TRACKED_LOGS = Patch(
@@ -164,15 +167,15 @@ WRITE_PROTECTION = Patch(
     "torch:save",
     "safetensors.torch:serialize_file",
     *_in_each("os", "truncate remove unlink rename replace link symlink mkdir rmdir"),
-    when="in a restarted worker; it acts until the script has caught up",
+    when="in a restarted worker, until the script has caught up",
     why="the script does not overwrite or delete what the run has written",
 )
 TRIAL_END = Patch(
     "torch:save",
     "safetensors.torch:serialize_file",
     "os:mkdir",
-    when="in the trial run of `--auto` on several machines; it acts after the first step",
-    why="the trial ends before the script saves a checkpoint, which the real run might load",
+    when="in the trial run of `--auto` on several machines, after the first step",
+    why="the trial ends before the script saves a checkpoint, so the real run cannot load one by mistake",
 )
 HIDDEN_FILES = Patch(
     *_in_each("os", "stat listdir scandir"),
@@ -187,7 +190,7 @@ REMOTE_FILES = Patch(
     "torch.distributed:barrier",
     "sys:addaudithook",
     when=_ON_SEVERAL_MACHINES,
-    why="a file is copied when the script reads it, and what a worker saves reaches the others after a barrier",
+    why="a file is copied when the script reads it, and saved files reach the other workers after a barrier",
 )
 SETUP_END = Patch(
     "torch:save",
@@ -208,7 +211,7 @@ HUB_FALLBACK = Patch(
 
 CLIPPING = Patch(
     *_in_each("torch.nn.utils.clip_grad", "clip_grad_norm_ _get_total_norm _clip_grads_with_norm_"),
-    when="in each worker, pipeline stage and party",
+    when="in each worker, pipeline stage and party (a data owner's process)",
     why="gradients are clipped by the norm of their average over all workers",
 )
 OBSERVED_MODELS = Patch(
@@ -224,12 +227,12 @@ SAVED_MODELS = Patch(
 PARAMETER_DATA = Patch(
     "torch.nn:Parameter.data",
     when="when an optimizer is wrapped",
-    why="the worker notices writes through .data, and else need not compare all parameters in each step",
+    why="the worker notices writes through .data, so it need not compare all parameters in every step",
 )
 GRADIENT_DATA = Patch(
     "torch:Tensor.data",
-    when="when a gradient is sent before optimizer.step(): during backward, or for its norm on a GPU",
-    why="a gradient that the script then changes through .data is sent again",
+    when="when a gradient is sent before optimizer.step(): during backward, or to compute its norm on a GPU",
+    why="if the script then changes the gradient through .data, the worker sends it again",
 )
 SKIPPED_STEPS = Patch(
     "torch.amp.grad_scaler:GradScaler._maybe_opt_step",
@@ -239,7 +242,7 @@ SKIPPED_STEPS = Patch(
 STEP_REFERENCES = Patch(
     "torch.optim:Optimizer.profile_hook_step",
     when="when an optimizer is wrapped",
-    why="the `step` of its class calls the wrapped step, so an earlier reference to `optimizer.step` reaches it",
+    why="a reference to `optimizer.step` from before run.wrap still calls the wrapped step",
 )
 LISTED_SCHEDULERS = Patch(
     "torch.optim.lr_scheduler:LRScheduler.__new__",
@@ -249,12 +252,12 @@ LISTED_SCHEDULERS = Patch(
 ONE_CYCLE_END = Patch(
     "torch.optim.lr_scheduler:OneCycleLR.step",
     when="when an optimizer is wrapped",
-    why="a worker that takes more steps than the schedule has keeps the last learning rate",
+    why="if a worker steps past the end of the schedule, it keeps the last learning rate",
 )
 AVERAGED_MODEL = Patch(
     "torch.optim.swa_utils:AveragedModel.update_parameters",
-    when="when optimizer.step() first only accumulates a gradient, as with --batches-per-step",
-    why="the average skips calls of optimizer.step() that only accumulate a gradient",
+    when="at the first optimizer.step() that only accumulates a gradient, as with --batches-per-step",
+    why="AveragedModel ignores calls of optimizer.step() that only accumulate a gradient",
 )
 SHARED_RANDOMNESS = Patch(
     *_in_each("torch.nn.utils.prune", "RandomUnstructured.compute_mask RandomStructured.compute_mask"),
@@ -273,32 +276,33 @@ EMBEDDING_STEPS = Patch(
 
 GRADIENT_READS_AFTER_STEP = Patch(
     "torch.nn:Parameter.grad",
-    when="in worker 0 of several, from its first step until the warning; never in an unchanged script",
-    why="a warning if the script reads p.grad after a step, where it is not the average",
+    when="in worker 0, if a script with run.wrap has several workers; active from the first step until the worker has "
+    "warned",
+    why="the worker warns if the script reads p.grad after a step, because p.grad is not the averaged gradient",
 )
 UNWRAPPED_OPTIMIZERS = Patch(
     _STEP_POST_HOOK,
     when="in each process that loads paceline's worker, as paceline.init() does",
-    why="a warning if an optimizer that was not passed to run.wrap takes steps",
+    why="the worker warns if the script steps an optimizer that is not wrapped",
 )
 CARRIED_RNN_STATE = Patch(
     "torch.nn.modules.module:register_module_forward_hook",
     when="for the first batches of a wrapped model with an RNN, if workers take batches in turn",
-    why="a warning if the RNN carries its state from one batch to the next",
+    why="the worker warns if the RNN carries its state from one batch to the next",
 )
 ISOLATED_COPY = Patch(
     "tempfile:tempdir",
     "torch.utils.data._utils:python_exit_status",
     "sys:addaudithook",
     when=_IN_FIRST_STEP_CHECK,
-    why="the copy leaves the worker's files and loader processes alone, and ends before it acts on anything outside",
+    why="the copy leaves the worker's files and loader processes alone, and ends before it causes any side effect",
 )
 OBSERVED_FIRST_STEP = Patch(
     "torch.autograd:backward",
     "torch.amp.autocast_mode:autocast.__init__",
     f"{_LOADER_ITERATOR}.__next__",
     when=_IN_FIRST_STEP_CHECK,
-    why="the copy reports its loss, computes in full precision, and loads its own batches",
+    why="the forked copy reports its loss, computes in full precision, and loads its own batches",
 )
 
 # --- pipelines ---
@@ -313,7 +317,7 @@ SAVED_TENSOR_HOOKS = Patch(
     *_in_each("torch._C", "_autograd._push_saved_tensors_default_hooks _autograd._pop_saved_tensors_default_hooks"),
     "torch._C:_autograd._top_saved_tensors_default_hooks",
     when="in each process that loads paceline's pipelines, with torch 2.6",
-    why="a pipeline must know whether it runs inside checkpoint(), which torch tells from 2.7 on",
+    why="a pipeline must know whether it runs inside checkpoint(); only torch 2.7 and newer report this",
 )
 PARAMETERS_IN_FILES = Patch(
     "torch.nn:Module.register_parameter",
@@ -341,7 +345,7 @@ PROCESS_GROUP = Patch(
     ),
     *_in_each("torch.distributed", "breakpoint shrink_group"),
     when=_IN_UNCHANGED_SCRIPTS,
-    why="collectives use paceline's backend, whichever the script names, so that a replacement can replay them",
+    why="collectives always use paceline's backend, so that a restarted worker can replay them",
 )
 REFUSED_OBJECTS = Patch(
     *_in_each("torch.distributed.distributed_c10d", "_object_to_tensor _tensor_to_object"),
@@ -363,23 +367,23 @@ LISTED_OPTIMIZERS = Patch(
     "torch.optim:Optimizer.__new__",
     _STEP_PRE_HOOK,
     when=_IN_UNCHANGED_SCRIPTS,
-    why="the worker wraps the script's optimizers, of which torch keeps no list",
+    why="the worker finds and wraps the script's optimizers; torch keeps no list of them",
 )
 OBSERVED_BACKWARD = Patch(
     "torch:Tensor.backward",
     *_in_each("torch.amp.grad_scaler", "GradScaler.scale GradScaler._unscale_grads_"),
     when=_IN_UNCHANGED_SCRIPTS,
-    why="the loss is recorded for a replay, and an overflow on one rank counts on all",
+    why="the loss is recorded for a replay, and a gradient overflow on one rank counts for all ranks",
 )
 OBSERVED_EVALUATIONS = Patch(
     *_in_each("torch.nn", "Module.train Module.state_dict"),
     when=_IN_UNCHANGED_SCRIPTS,
-    why="a snapshot follows an evaluation or a save, so that a replay need not repeat it",
+    why="the worker takes a snapshot after the script evaluates or saves, so that a replay can skip that work",
 )
 LOADER_POSITIONS = Patch(
     *_in_each("torch.utils.data", "DataLoader.__new__ DataLoader.__init__ DataLoader.__iter__"),
     when=_IN_UNCHANGED_SCRIPTS,
-    why="a restarted script skips to its position in the epoch, also with a subclass's own iterator",
+    why="a restarted script skips to its position in the epoch, even if a DataLoader subclass has its own iterator",
 )
 _UNTIL_FIRST_STEP = f"{_IN_UNCHANGED_SCRIPTS}, until its first step"
 PYTHON_SEED = Patch("random:seed", when=_UNTIL_FIRST_STEP, why="a restarted script gets the same seeds from Python")
@@ -392,7 +396,7 @@ TORCH_SEEDS = Patch(
 )
 GRADIENT_READS_BEFORE_STEP = Patch(
     "torch.nn:Parameter.grad",
-    when="in an unchanged script on several ranks in sync mode, until it is known to read p.grad",
+    when="in an unchanged script on several ranks in sync mode, until the script is seen to read p.grad",
     why="backward must average the gradients if the script reads them",
 )
 WATCHED_GRADIENTS = Patch(
@@ -400,20 +404,20 @@ WATCHED_GRADIENTS = Patch(
     "torch._functorch.config:check_custom_op_aliasing",
     "torch._dynamo.config:traceable_tensor_subclasses.add",
     when="in an unchanged script on several ranks in sync mode",
-    why="clipping and torch.compile treat averaged gradients, whose class records reads, like plain tensors",
+    why="clipping and torch.compile accept the tensor subclass that paceline uses to detect reads of gradients",
 )
 SPAWNED_RANKS = Patch(
     *_in_each("torch.multiprocessing torch.multiprocessing.spawn", "start_processes"),
     "torch.distributed.distributed_c10d:_update_default_pg",
     "multiprocessing.process:BaseProcess.start",
     when=_IN_UNCHANGED_SCRIPTS,
-    why="the workers are the ranks of mp.spawn; a script that makes a process group without it runs in all workers; "
-    "ranks that mp.Process starts are refused",
+    why="mp.spawn uses paceline's workers as its ranks. If a script creates a process group without mp.spawn, every "
+    "worker runs the script. Starting ranks with mp.Process is refused",
 )
 IMPORTED_SETTINGS = Patch(
     "importlib._bootstrap:_load_unlocked",
     when="in scripts with mp.spawn",
-    why="a rank starts without the parent's loggers and torch flags, but keeps those that a library's import has set",
+    why="a rank starts without the parent's loggers and torch flags, except those that a library set on import",
 )
 REFUSED_STRATEGIES = Patch(
     *_in_each("torch.distributed.fsdp", "FullyShardedDataParallel.__init__ fully_shard"),
@@ -421,7 +425,7 @@ REFUSED_STRATEGIES = Patch(
     "deepspeed:initialize",
     "accelerate.accelerator:Accelerator.__init__",
     when=_IN_UNCHANGED_SCRIPTS,
-    why="a sharded model starts the run again on torch's process groups; DeepSpeed and Megatron-LM are refused",
+    why="if the model is sharded, the run restarts on torch's process groups; DeepSpeed and Megatron-LM are refused",
 )
 TORCH_GROUPS = Patch(
     "torch.distributed.rendezvous:_create_c10d_store",
@@ -432,7 +436,8 @@ TORCH_GROUPS = Patch(
     "torch.optim:Optimizer._patch_step_function",
     "torch.autograd:backward",
     when=f"{_IN_UNCHANGED_SCRIPTS}, with --process-groups torch",
-    why="ranks meet in the run's store and get each other's files; losses and each optimizer class's step are observed",
+    why="the ranks rendezvous through the run's store and get each other's files; paceline sees their losses and "
+    "optimizer steps",
 )
 ACCELERATE = Patch(
     "accelerate.state:AcceleratorState.__init__",
@@ -443,7 +448,8 @@ TRANSFORMERS = Patch(
     "transformers.training_args:TrainingArguments.__post_init__",
     *_in_each("transformers.trainer", "DEFAULT_CALLBACKS.append ProgressCallback.on_step_end"),
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports transformers",
-    why="the Trainer uses DDP on CPUs too, reports its evaluations, and ends a period of local:H before it saves",
+    why="the Trainer uses DDP on CPUs too, reports its evaluations, and averages the weights before saving with "
+    "--pace local:H",
 )
 LIGHTNING = Patch(
     *_in_each(
@@ -458,5 +464,6 @@ LIGHTNING = Patch(
         "loggers.CSVLogger._get_next_version loggers.TensorBoardLogger._get_next_version",
     ),
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports Lightning or Fabric",
-    why='strategy="auto" means DDP on several workers, and a replay gets the first logged values and file names',
+    why='strategy="auto" means DDP on several workers, and a restarted script gets the same logged values and file '
+    "names as before",
 )
