@@ -1,20 +1,20 @@
 """Defines the errors that paceline raises, with their exit codes.
 
 PacelineError                1   any other error
-├── ScriptError              1   the script raised an exception; the code is the script's own if it exited with one
+├── ScriptError              1   the script raised an exception; if it sets its own exit code, that code is used
 ├── UsageError               2   a wrong option or argument
-├── ConfigError              3   a config file, data or a model that cannot be used as it is
+├── ConfigError              3   a config file, data or a model cannot be used as it is
 │   ├── UnshareableStateError  3   an optimizer's state does not fit into shared memory
 │   ├── UnsupportedStepError   3   a step needs torch's own process groups
 │   └── ReplayError          3   a restarted script cannot repeat its steps
 │       ├── SkipError        3   a restarted script cannot continue from its snapshot
-│       └── LocalRankError   3   a script on another machine takes LOCAL_RANK for its rank
+│       └── LocalRankError   3   a script on another machine uses LOCAL_RANK as its global rank
 ├── HostError                4   the machine lacks something: memory, a port, a kernel feature
 ├── WorkersLost              5   fewer workers are left than the run needs
 │   ├── NotBack              5   a worker on another machine was lost and did not reconnect in time
 │   └── ServerLost           5   a parameter server on another machine was lost
-├── Diverged                 6   training diverged: the loss or the gradients are not finite
-│   └── Poisoned             6   one worker's gradients are not finite, and it was replaced too often
+├── Diverged                 6   training diverged: the loss or the gradients are NaN or infinite
+│   └── Poisoned             6   one worker's gradients are NaN or infinite, even after restarts
 └── Interrupted            130   stopped by Ctrl-C or a signal
 """
 

@@ -1,4 +1,4 @@
-"""Writes the tables of patches in docs/patches.md from paceline's list: ``python -m tests.patch_tables``."""
+"""Writes the tables of docs/design/patch-list.md from paceline's list: ``python -m tests.patch_tables``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paceline.core.patches import patch_list
 from paceline.core.patches.patch import Patch
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "patches.md"
+PAGE = ROOT / "docs" / "design" / "patch-list.md"
 START = "<!-- written by: python -m tests.patch_tables -->\n"
 END = "<!-- end of the patches -->\n"
 

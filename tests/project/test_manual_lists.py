@@ -7,11 +7,12 @@ import re
 from tests import patch_tables, versions
 from tests.support import readme
 
-PATCHES_PAGE = patch_tables.PAGE.read_text(encoding="utf-8")
+PATCHES_PAGE = (readme.ROOT / "docs" / "patches.md").read_text(encoding="utf-8")
 
 
 def test_patch_tables_match_patch_list() -> None:
-    assert patch_tables.updated_page() == PATCHES_PAGE, "rewrite the page: python -m tests.patch_tables"
+    page = patch_tables.PAGE.read_text(encoding="utf-8")
+    assert patch_tables.updated_page() == page, "rewrite the page: python -m tests.patch_tables"
 
 
 def test_versions_of_ci_are_the_pinned_ones() -> None:

@@ -30,6 +30,10 @@ INSTALLED_EXAMPLE = re.compile(r"-m paceline\.examples\.(\w+)")  # only a wheel 
 # Programs whose options are not checked.
 OTHERS = {".", "pip", "uv", "conda", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "ssh", "flwr"}
 
+SECTIONS = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
+MENU = [page for section in SECTIONS for pages in section.values() for page in pages]
+GUIDES = MENU[1 : MENU.index("cli.md")]
+
 PAGES = [*readme.MANUAL, readme.EXAMPLES, *readme.CHINESE_MANUAL]
 pages = pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 FIRST_SHOWN_ON = {
@@ -198,18 +202,14 @@ def test_index_lists_every_page(manual: list[Path]) -> None:
 
 
 def test_site_navigation_lists_every_page() -> None:
-    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
-    listed = [page for section in sections for pages in section.values() for page in pages]
-    assert sorted(listed) == sorted(str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md"))
+    assert sorted(MENU) == sorted(str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md"))
 
 
 def test_index_order_matches_site_navigation() -> None:
-    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
-    menu = [page for section in sections for pages in section.values() for page in pages]
     rows = re.findall(
         r"^\| \[[^\]]+\]\(([^)]+)\) \|", (ROOT / "docs" / "index.md").read_text(encoding="utf-8"), re.MULTILINE
     )
-    assert rows == menu[1 : len(rows) + 1]
+    assert rows == MENU[1 : len(rows) + 1]
 
 
 @pytest.mark.parametrize("page", readme.CHINESE_MANUAL[1:], ids=lambda path: path.name)
@@ -229,8 +229,12 @@ def test_ddp_diff_matches_examples() -> None:
 
 
 def test_guides_link_to_no_design_page() -> None:
-    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
-    menu = [page for section in sections for pages in section.values() for page in pages]
-    guides = menu[1 : menu.index("cli.md")]
-    assert guides
-    assert [page for page in guides if "](design/" in (ROOT / "docs" / page).read_text(encoding="utf-8")] == []
+    assert GUIDES
+    assert [page for page in GUIDES if "](design/" in (ROOT / "docs" / page).read_text(encoding="utf-8")] == []
+
+
+@pytest.mark.parametrize("name", GUIDES)
+def test_chinese_guide_has_same_sections_and_commands(name: str) -> None:
+    english, chinese = ((ROOT / folder / name).read_text(encoding="utf-8") for folder in ("docs", "docs/zh"))
+    assert chinese.count("\n## ") == english.count("\n## ")
+    assert readme.commands(chinese) == readme.commands(english)
