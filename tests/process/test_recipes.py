@@ -94,7 +94,7 @@ def test_saved_adapter_loads_and_lowers_loss(flag: str, runner: Runner, monkeypa
 
 
 @pytest.mark.slow
-def test_notebook_ends_with_undisturbed_weights_after_losing_its_machine(
+def test_notebook_ends_with_undisturbed_weights_after_machine_loss(
     runner: Runner, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """The run has 200 steps, and is killed ten steps after its only checkpoint."""
