@@ -28,7 +28,11 @@ PATH = re.compile(r"`([\w./-]+(?:\.py|/))`")
 VARIABLE = re.compile(r"(\w+)=(.*)", re.DOTALL)
 INSTALLED_EXAMPLE = re.compile(r"-m paceline\.examples\.(\w+)")  # only a wheel has the examples in the package
 # Programs whose options are not checked.
-OTHERS = {".", "pip", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "ssh", "flwr"}
+OTHERS = {".", "pip", "uv", "conda", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "ssh", "flwr"}
+
+SECTIONS = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
+MENU = [page for section in SECTIONS for pages in section.values() for page in pages]
+GUIDES = MENU[1 : MENU.index("cli.md")]
 
 PAGES = [*readme.MANUAL, readme.EXAMPLES, *readme.CHINESE_MANUAL]
 pages = pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -126,9 +130,10 @@ def test_both_readmes_show_same_commands() -> None:
         (
             readme.ENGLISH,
             "Methods",
-            "data parallel,parameter server,model parallel,asynchronous SGD,load balancing,linear regression",
+            "data parallel,parameter server,model parallel,asynchronous SGD,load balancing,linear regression,"
+            "compression",
         ),
-        (readme.CHINESE, "方法", "数据并行,参数服务器,模型并行,异步,负载均衡,线性回归"),
+        (readme.CHINESE, "方法", "数据并行,参数服务器,模型并行,异步,负载均衡,线性回归,压缩"),
     ],
     ids=["english", "chinese"],
 )
@@ -197,18 +202,14 @@ def test_index_lists_every_page(manual: list[Path]) -> None:
 
 
 def test_site_navigation_lists_every_page() -> None:
-    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
-    listed = [page for section in sections for pages in section.values() for page in pages]
-    assert sorted(listed) == sorted(str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md"))
+    assert sorted(MENU) == sorted(str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md"))
 
 
 def test_index_order_matches_site_navigation() -> None:
-    sections = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
-    menu = [page for section in sections for pages in section.values() for page in pages]
     rows = re.findall(
         r"^\| \[[^\]]+\]\(([^)]+)\) \|", (ROOT / "docs" / "index.md").read_text(encoding="utf-8"), re.MULTILINE
     )
-    assert rows == menu[1 : len(rows) + 1]
+    assert rows == MENU[1 : len(rows) + 1]
 
 
 @pytest.mark.parametrize("page", readme.CHINESE_MANUAL[1:], ids=lambda path: path.name)
@@ -225,3 +226,15 @@ def test_ddp_diff_matches_examples() -> None:
     for sign, name in (("-", "mlp_ddp.py"), ("+", "mlp.py")):
         shown = "".join(f"{line[1:]}\n" for line in diff.splitlines() if line.startswith(sign))
         assert shown in (ROOT / "examples" / name).read_text(encoding="utf-8"), name
+
+
+def test_guides_link_to_no_design_page() -> None:
+    assert GUIDES
+    assert [page for page in GUIDES if "](design/" in (ROOT / "docs" / page).read_text(encoding="utf-8")] == []
+
+
+@pytest.mark.parametrize("name", GUIDES)
+def test_chinese_guide_has_same_sections_and_commands(name: str) -> None:
+    english, chinese = ((ROOT / folder / name).read_text(encoding="utf-8") for folder in ("docs", "docs/zh"))
+    assert chinese.count("\n## ") == english.count("\n## ")
+    assert readme.commands(chinese) == readme.commands(english)

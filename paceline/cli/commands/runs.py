@@ -159,7 +159,7 @@ def not_running_error(state: KnownRunState, resume_options: Sequence[str] = ()) 
         return UsageError(f"run {run.name!r} has finished", fix=show)
     resume = _resume_command_if_unfinished(run)
     fix = f"{resume} {shlex.join(resume_options)}".rstrip() if resume.startswith("paceline") else show
-    return UsageError(f"run {run.name!r} is not going on", why=f"its status is {state.status}", fix=fix)
+    return UsageError(f"run {run.name!r} is not running", why=f"its status is {state.status}", fix=fix)
 
 
 def _run_summary_row(state: KnownRunState) -> dict[str, Any]:
@@ -219,7 +219,10 @@ def _run_detail_rows(state: KnownRunState) -> list[tuple[str, str]]:
         rows += [("standby", notice.text) for notice in notices if notice.subkind == "standby"][-1:]
     comparisons = [notice for notice in notices if notice.kind == "compared"]
     rows += [("first step", notice.text.removeprefix("first step ")) for notice in comparisons[-1:]]
-    for notice in [notice for notice in notices if not notice.is_detail][-MAX_NOTICES_SHOWN:]:
+    events = [notice for notice in notices if not notice.is_detail]
+    if len(events) > MAX_NOTICES_SHOWN:
+        rows.append(("events", f"the last {MAX_NOTICES_SHOWN} of {len(events)}:"))
+    for notice in events[-MAX_NOTICES_SHOWN:]:
         rows.append(("event", f"{formatting.format_duration(notice.time_s)} after the start: {notice.text}"))
     files = {"plot": "plots/loss.png", "all events": "events.jsonl", "logs": "logs", "config": "config.toml"}
     for name, relative_path in files.items():
