@@ -46,7 +46,7 @@ def time_method(name):
     setattr(ReplicaCheck, name, timed)
 
 
-for name in ("before_loop", "before_step", "after_step", "after_epoch"):
+for name in ("before_loop", "before_update", "after_update", "after_epoch"):
     time_method(name)
 model = nn.Sequential(*(nn.Linear(numel, 1, bias=False) for _ in range(num_tensors)))
 model[:num_frozen].requires_grad_(False)

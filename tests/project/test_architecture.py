@@ -315,3 +315,8 @@ def test_import_does_not_load_torch(module: str) -> None:
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=PACKAGE.parent)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip() == "[]"
+
+
+def test_worker_imports_no_check() -> None:
+    file = "core/worker/worker.py"
+    assert [name for name in imported_names(file, package_trees()[file]) if ".advice." in name] == []

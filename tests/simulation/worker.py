@@ -24,6 +24,7 @@ import numpy as np
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.config import Job
+from paceline.core.advice.check_events import Check
 from paceline.core.checkpoint import checkpoint_schedule, part_sender, schedulers, worker_checkpointer
 from paceline.core.data import lease_table
 from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
@@ -47,8 +48,7 @@ from paceline.core.positions.data_position import load_trained_batches
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import fast_forward, state_transfer
 from paceline.core.steps.termination import WorkerExit
-from paceline.core.worker import local_runtime
-from paceline.core.worker import worker as worker_module
+from paceline.core.worker import check_selection, local_runtime
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.protocol import messages
@@ -106,7 +106,6 @@ class SimulatedWorkerProcess:
         for loader in range(LOADERS):  # as ``LocalRuntime.add_loader``
             runtime.data_shard = runtime.data_shard.adjust_resume_to_batch_size(loader, 0)
         # None of these scripts loads a checkpoint of its own.
-        worker._duplicate_gradient_check = SimpleNamespace(before_step=lambda _: None)
         runtime.epoch_tracker.replay.epoch_hashes = SimpleNamespace(
             record_parameter_hash=lambda *_: None,
             rewrite_last_epoch_record=lambda: None,
@@ -314,13 +313,6 @@ class SimulatedScript:
         for _ in batches:
             continue
         self._model.training = True
-
-
-class NoReplicaCheck:
-    """There are no tensors to hash. The claims compare the parameters' versions instead."""
-
-    def __getattr__(self, name: str) -> Callable[..., None]:
-        return lambda *_, **__: None
 
 
 class CountingScheduler(LRScheduler):
@@ -830,7 +822,8 @@ def serve(host: Host, claims: Invariants, rank: int, channel: int) -> None:
 def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[None]:
     """The kernel and the tensors are the simulation's, until the block is left; rings of leases are so long."""
     with (
-        patch.object(worker_module, "ReplicaCheck", lambda _: NoReplicaCheck()),
+        # There are no tensors to hash. The claims compare the parameters' versions instead.
+        patch.multiple(check_selection, ReplicaCheck=lambda _: Check(), DuplicateGradientCheck=lambda *_: Check()),
         patch.object(run_state_module, "futex", Futexes(host)),
         # A schedule that is paused for a minute would otherwise save an automatic checkpoint.
         patch.object(checkpoint_schedule, "time", SimpleNamespace(monotonic=lambda: 0.0)),

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from paceline.core.advice.check_events import Check
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.loader_wrapper import is_data_loader
 from paceline.core.steps.call_site import script_call_site
@@ -18,19 +21,21 @@ _NUM_SAMPLES = 16
 _TIMEOUT_S = 30.0
 
 
-class AugmentationCheck:
-    """Checks one loader, once. ``show_notice(text, kind)`` shows a message."""
+class AugmentationCheck(Check):
+    """Checks each loader before its first training epoch. ``show_notice(text, kind)`` shows a message."""
 
     def __init__(self, show_notice: Callable[[str, str], None]) -> None:
         self._show_notice = show_notice
-        self._has_checked = False
 
-    def before_epoch(self, sharder: BatchSharder) -> None:
-        """Call it before each training epoch of a resumed run."""
+    def after_wrap_loader(self, loader: int, sharder: BatchSharder, *, is_counted_by_script: bool) -> None:
+        # A reference cycle would keep the loader's processes alive.
+        sharder.before_epoch = partial(self._before_epoch, weakref.proxy(sharder))
+
+    def _before_epoch(self, sharder: BatchSharder) -> None:
         loader = sharder.original_loader
-        if self._has_checked or not (is_data_loader(loader) and loader.num_workers):
+        if not (is_data_loader(loader) and loader.num_workers):
             return
-        self._has_checked = True
+        sharder.before_epoch = None
         if (loader.persistent_workers or sharder.begins_within_epoch) and _has_random_samples(loader):
             until = "from now on" if loader.persistent_workers else "for the rest of this epoch"
             self._show_notice(

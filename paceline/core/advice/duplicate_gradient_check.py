@@ -8,23 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from torch import linalg, nn
+from torch import linalg
 
+from paceline.core.advice.check_events import Check
 from paceline.core.data.fingerprint import fingerprint_of_batch
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 
 _NUM_HASHED_STEPS = 4
 
 
-class DuplicateGradientCheck:
-    def __init__(self, report_fingerprint: Callable[[int], None], *, enabled: bool) -> None:
+class DuplicateGradientCheck(Check):
+    def __init__(self, dist_optimizers: Sequence[DistOptimizerBase], report_fingerprint: Callable[[int], None]) -> None:
+        self._dist_optimizers = dist_optimizers
         self._report_fingerprint = report_fingerprint
         self._gradient_fingerprints = list[int]()
-        self._is_done = not enabled
 
-    def before_step(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Hashes the first few nonzero gradients, then reports one hash of them all. Call it before each step."""
-        if self._is_done:
+    def on_own_gradients(self, index: int) -> None:
+        """Hashes the first few nonzero gradients, then reports one hash of them all."""
+        if index or len(self._gradient_fingerprints) == _NUM_HASHED_STEPS:
             return
+        parameters = self._dist_optimizers[0].parameters
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
         # A fingerprint covers only some rows, which in a large embedding table may all be zero.
         norms = tuple(float(linalg.vector_norm(gradient.detach())) for gradient in gradients)
@@ -33,4 +36,3 @@ class DuplicateGradientCheck:
             self._gradient_fingerprints.append(hash((fingerprint_of_batch(gradients), norms)))
         if len(self._gradient_fingerprints) == _NUM_HASHED_STEPS:
             self._report_fingerprint(hash(tuple(self._gradient_fingerprints)) & 2**62 - 1)
-            self._is_done = True

@@ -16,6 +16,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from paceline.core.advice.check_events import Check
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.patches import patch_list
 from paceline.errors import format_warning
 
@@ -29,10 +31,11 @@ _original_grad_property: Any = Tensor.grad
 _active_check: GradAfterStepCheck | None = None
 
 
-class GradAfterStepCheck:
-    def __init__(self, warn: Callable[[str], None], *, enabled: bool) -> None:
+class GradAfterStepCheck(Check):
+    def __init__(self, dist_optimizers: Sequence[DistOptimizerBase], warn: Callable[[str], None]) -> None:
+        self._dist_optimizers = dist_optimizers
         self._warn = warn
-        self._is_enabled = enabled
+        self._has_warned = False
         self._thread_id = 0
         # Id(parameter) -> (gradient that the script has read after a step, its ``_version`` then).
         self._gradients_read_by_script: dict[int, tuple[Tensor, int]] = {}
@@ -41,10 +44,11 @@ class GradAfterStepCheck:
         # True while reads of ``.grad`` are recorded: from a step until the next batch or zero_grad.
         self.is_recording_grad_reads = False
 
-    def watch_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Starts to record reads of these parameters' ``.grad``. Called after each optimizer step."""
+    def after_step(self, index: int, *, has_gradient: bool) -> None:
+        """Starts to record reads of the optimizer's gradients."""
         global _active_check
-        if self._is_enabled:
+        if has_gradient and not self._has_warned:
+            parameters = self._dist_optimizers[index].parameters
             # Forget reads that came before the step: they are harmless.
             for parameter in parameters if self._gradients_read_by_script else ():
                 self._gradients_read_by_script.pop(id(parameter), None)
@@ -71,12 +75,11 @@ class GradAfterStepCheck:
     def forget_read_on_assignment(self, parameter: nn.Parameter) -> None:
         self._gradients_read_by_script.pop(id(parameter), None)
 
-    def clear_reads(self) -> None:
-        """Forgets the recorded reads. Called on ``run.sum`` and ``run.mean``, which may average these gradients."""
+    def before_sum(self) -> None:
+        """Forgets the recorded reads, since ``run.sum`` and ``run.mean`` may average these gradients."""
         self._gradients_read_by_script.clear()
 
-    def warn_if_grads_were_read(self) -> None:
-        """Warns if the script has read gradients since the step. Called before each batch, on zero_grad, at exit."""
+    def _warn_if_grads_were_read(self) -> None:
         global _active_check
         self.is_recording_grad_reads = False
         if self._gradients_read_by_script:
@@ -85,12 +88,16 @@ class GradAfterStepCheck:
             # Do not warn about gradients that are zero or were modified: the script may have read them to clear them.
             if any(gradient._version == version and gradient.any() for gradient, version in read):
                 self._warn(_GRAD_READ_WARNING)
-                self._is_enabled = False
+                self._has_warned = True
                 if _active_check is self:
                     _active_check = None
                     patch_list.GRADIENT_READS_AFTER_STEP.restore("grad")
             self._gradients_read_by_script.clear()
         self._stepped_parameters.clear()
+
+    before_batch = _warn_if_grads_were_read
+    before_zero_grad = _warn_if_grads_were_read
+    after_script = _warn_if_grads_were_read
 
 
 @cache

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from paceline.core.advice.check_events import Check
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.length_uses import LengthCall, LengthUse
 from paceline.errors import format_warning
@@ -26,7 +27,7 @@ class _CheckedLoop:
     num_batches: int | None = None  # None unless the loop has run to its end
 
 
-class LastBatchCheck:
+class LastBatchCheck(Check):
     """Checks each outermost loop when the next begins, since the script may step after its loop."""
 
     def __init__(self, sharders: Mapping[int, BatchSharder], show_notice: Callable[[str, str], None]) -> None:
@@ -35,29 +36,33 @@ class LastBatchCheck:
         self._loop: _CheckedLoop | None = None
         self._has_warned = False
 
-    def before_loop(self, loader: int) -> None:
-        self.check_last_loop()
+    def before_loop(self, loader: int, *, is_nested: bool) -> None:
+        if is_nested:
+            return
+        self._check_last_loop()
         sharder = self._sharders.get(loader)
         if sharder is not None and sharder.lengths_read and not self._has_warned:
             self._loop = _CheckedLoop(loader, dict(sharder.lengths_read), sharder.nominal_num_batches())
 
-    def before_step(self) -> None:
+    def on_step_call(self) -> None:
         if self._loop is not None and (sharder := self._sharders.get(self._loop.loader)) is not None:
             self._loop.num_batches_at_step = sharder.num_batches_in_loop
 
-    def after_epoch(self, loader: int) -> None:
+    def after_epoch(self, position: str, epoch: int, loader: int | None) -> None:
         if (
             self._loop is not None
             and self._loop.loader == loader
-            and (sharder := self._sharders.get(loader)) is not None
+            and (sharder := self._sharders.get(self._loop.loader)) is not None
         ):
             self._loop.num_batches = sharder.num_batches_in_loop
 
-    def check_last_loop(self) -> None:
+    def _check_last_loop(self) -> None:
         loop, self._loop = self._loop, None
         if loop is not None and any(_has_missed_batches(loop, call) for call in loop.lengths):
             self._has_warned = True
             self._show_notice(_WARNING, SHOW_ONCE)
+
+    before_exit = _check_last_loop
 
 
 def _has_missed_batches(loop: _CheckedLoop, call: LengthCall) -> bool:

@@ -10,23 +10,24 @@ from typing import Any
 from torch import nn
 
 from paceline.config import Job
+from paceline.core.advice.check_events import Check
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.patches import patch_list
 from paceline.errors import format_warning
 
 
-class LocalWeightsCheck:
+class LocalWeightsCheck(Check):
     """Watches the script of worker 0."""
 
     def __init__(
-        self, job: Job, rank: int, dist_optimizers: Sequence[DistOptimizerBase], notify_user: Callable[[str], None]
+        self, job: Job, dist_optimizers: Sequence[DistOptimizerBase], notify_user: Callable[[str], None]
     ) -> None:
         self._job = job
         self._dist_optimizers = dist_optimizers
         self._notify_user = notify_user
-        self._should_check_edits = rank == 0 and job.pace.has_outer_step
+        self._should_check_edits = job.pace.has_outer_step
         self._has_read_own_weights = False  # True if the last read since the last iteration lacked an average
-        if rank == 0 and job.worker_limit > 1 and not job.pace.sends_gradients:
+        if job.worker_limit > 1:
             _checks.append(weakref.ref(self, _checks.remove))
             for name, method in _OBSERVING_METHODS.items():
                 patch_list.SAVED_MODELS.replace(name, method)
@@ -51,13 +52,16 @@ class LocalWeightsCheck:
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
             self._has_read_own_weights = any(each.period.has_unsent_changes for each in self._dist_optimizers)
 
-    def forget_reads(self) -> None:
-        """Called while training continues: a read within the loop, as for a moving average, is not the result."""
+    def after_step(self, index: int, *, has_gradient: bool) -> None:
         self._has_read_own_weights = False
 
-    def warn_if_result_is_unaveraged(self) -> None:
+    def after_trained_batch(self) -> None:
+        """A read within the loop, as for a moving average, is not the result."""
+        self._has_read_own_weights = False
+
+    def after_script(self) -> None:
         if self._has_read_own_weights:
-            self.forget_reads()
+            self._has_read_own_weights = False
             barrier = "torch.distributed.barrier()" if self._job.is_ddp_script else "run.barrier()"
             what = "the model that the script saved or copied after its last step is worker 0's own, not the average"
             why = f"with --pace {self._job.pace}, the loop ended between two averaging rounds"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from paceline.core.advice.check_events import Check
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.length_uses import LengthUse
@@ -52,7 +53,7 @@ _MAX_STEPS_FOR_REMAINDER_WARNING = 50  # in an epoch; with more, one step is bel
 _Counts = list[tuple[int, SchedulerProgress]]  # with each scheduler's steps
 
 
-class ScheduleEndCheck:
+class ScheduleEndCheck(Check):
     """Watches the rates of one worker, in the script's process."""
 
     def __init__(self, runtime: RunConnection, sharders: Mapping[int, BatchSharder], setup: ResumeSetupChecker) -> None:
@@ -73,13 +74,15 @@ class ScheduleEndCheck:
         self._is_epoch_partial = bool(runtime.variable_calls.restart_reason)
         self._has_warned = False
 
-    def before_loop(self, loader: int) -> None:
+    def before_loop(self, loader: int, *, is_nested: bool) -> None:
+        if is_nested:
+            return
         self._loader = loader
         self._rates = None
         self._num_changes_in_loop = 0
         self._is_loop_unfinished = True
 
-    def before_real_step(self) -> None:
+    def before_update(self, index: int) -> None:
         if self._has_warned or self._loader is None:
             return
         groups = (group for each in self._runtime.dist_optimizers for group in each.optimizer.param_groups)
@@ -126,7 +129,7 @@ class ScheduleEndCheck:
         # A worker may reach the schedule's end one period early, since it only estimates the others' local steps.
         return (_MIN_STEPS_AT_FINAL_RATE + self._runtime.job.pace.local_steps) * len(self._runtime.dist_optimizers)
 
-    def after_script(self) -> None:
+    def before_exit(self) -> None:
         is_changing = self._num_steps_at_same_rates < self._num_steps_at_final_rate and any(self._last_rates)
         if is_changing and not self._runtime.finished:
             counts = self._read_counts() or self._counts
@@ -142,7 +145,9 @@ class ScheduleEndCheck:
             if is_stopped and has_other_count and not (progress.is_warm_up or is_stopped_by_epoch):
                 self._warn(_OWN_COUNT_WARNING)
 
-    def after_epoch(self, loader: int) -> None:
+    def after_epoch(self, position: str, epoch: int, loader: int | None) -> None:
+        if loader is None:
+            return
         self._is_loop_unfinished = False
         self._is_last_step_in_unfinished_loop = False
         for each in filter(None, (each.periodic for each in self._runtime.script_state.scheduler_progress.values())):

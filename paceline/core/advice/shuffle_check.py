@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import takewhile
 from typing import Any
 from zlib import crc32
@@ -18,6 +19,8 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from paceline.core.advice.check_events import Check
+from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.data_summary import checksum_of_row, column_checksums, find_dataset_columns
 from paceline.core.data.loader_wrapper import is_data_loader
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
@@ -33,7 +36,7 @@ _HASHED_VALUES_PER_ROW = 8  # how many values of an array's row are hashed
 _MIN_DISTINCT_ROWS = 3
 
 
-class ManualShuffleCheck:
+class ManualShuffleCheck(Check):
     """Watches the arrays and lists in one worker's loaders for manual shuffling. ``report`` is called with three
     values: a column's name, an order-independent hash of its rows and of the current loop, and a hash of the rows'
     order.
@@ -46,13 +49,14 @@ class ManualShuffleCheck:
         self._last_checksums_by_loader: dict[int, dict[str, RowChecksums]] = {}
         self._epoch_count_by_loader = Counter[int]()
 
-    def add_loader(self, loader_id: int, loader: Any) -> None:
+    def after_wrap_loader(self, loader: int, sharder: BatchSharder, *, is_counted_by_script: bool) -> None:
+        sharder.before_epoch = partial(self._before_epoch, loader, sharder.original_loader)
         if self._check_time_spent_s < _TIME_BUDGET_S:
             start_s = time.thread_time()
-            self._last_checksums_by_loader[loader_id] = column_checksums(_dataset_columns(loader))
+            self._last_checksums_by_loader[loader] = column_checksums(_dataset_columns(sharder.original_loader))
             self._check_time_spent_s += time.thread_time() - start_s
 
-    def before_epoch(self, loader_id: int, loader: Any) -> None:
+    def _before_epoch(self, loader_id: int, loader: Any) -> None:
         """Reports the row order of columns that have changed. Before the loader's first epoch, also reports all small
         columns."""
         num_epochs = self._epoch_count_by_loader[loader_id] + 1

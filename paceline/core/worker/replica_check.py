@@ -21,7 +21,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
 
+from paceline.core.advice.check_events import Check
 from paceline.core.checkpoint.schedulers import find_schedulers
+from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.params.optimizers import needs_unsharded_step
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
@@ -36,7 +38,7 @@ _INTEGER_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int
 _Values = dict[str, str]
 
 
-class ReplicaCheck:
+class ReplicaCheck(Check):
     """Runs in the script's process, since a remote worker's proxy does not have the script's objects."""
 
     def __init__(self, runtime: WorkerRuntime) -> None:
@@ -58,19 +60,19 @@ class ReplicaCheck:
         self._last_epoch_end_s = 0.0
         self._cost_s = 0.0  # of the last epoch's report
 
-    def add_loader(self, index: int, loader: Any, *, is_counted_by_script: bool) -> None:
+    def after_wrap_loader(self, loader: int, sharder: BatchSharder, *, is_counted_by_script: bool) -> None:
         """Remembers the loader if its epochs have a known number of samples. ``quorum`` repeats some, and
         ``--batches-per-step`` has spare batches."""
         if (
-            type(loader) is DataLoader
-            and type(sampler := loader.batch_sampler) is BatchSampler
+            type(original := sharder.original_loader) is DataLoader
+            and type(sampler := original.batch_sampler) is BatchSampler
             and type(sampler.sampler) in (RandomSampler, SequentialSampler)
-            and loader.collate_fn is default_collate
+            and original.collate_fn is default_collate
             and (not sampler.drop_last or self._job.assign in ("round_robin", "lease"))
             and self._job.data == "shared"
             and not (is_counted_by_script or self._job.pace.quorum or self._job.batches_per_step)
         ):
-            self._sampler_by_loader[index] = sampler
+            self._sampler_by_loader[loader] = sampler
 
     def before_loop(self, loader: int, *, is_nested: bool) -> None:
         """Notes the epoch's size now, since the data set may grow. A worker's count includes nested loops' samples."""
@@ -79,7 +81,7 @@ class ReplicaCheck:
             size = len(batches) * batches.batch_size if batches.drop_last else len(batches.sampler)
             self._planned_samples_by_loader[loader] = size
 
-    def before_step(self, index: int) -> None:
+    def before_update(self, index: int) -> None:
         self._step_before = self._runtime.step_number
         self._stepping_thread_id = get_ident()
         if not self._is_epoch_skipped and len(first_steps := self._first_steps_by_index.setdefault(index, [])) < 2:
@@ -87,7 +89,7 @@ class ReplicaCheck:
         if self._first_frozen_hashes is None:
             self._first_frozen_hashes = self._hash_tensors(self._frozen_parameters())
 
-    def after_step(self, index: int) -> None:
+    def after_update(self, index: int) -> None:
         """At ``sync``, reports now and then, and right after a worker has started, joined or resumed."""
         step = self._runtime.step_number
         is_due = step % STEP_INTERVAL == 0 or step == self._runtime.step_after_join
@@ -98,12 +100,9 @@ class ReplicaCheck:
                 weights | {"settings": self._format_hyperparameters(index) if self._has_same_steps else {}},
             )
 
-    def after_epoch(self, position: str, epoch: int, loader: int | None = None) -> None:
-        """Call it when all workers have finished the epoch. ``loader``: None in a script that divides its own data.
-
-        Skips epochs if reports would take too long. Each worker then picks the multiples of a power of two, so that
-        workers with different clocks still have epochs in common.
-        """
+    def after_epoch(self, position: str, epoch: int, loader: int | None) -> None:
+        """Skips epochs if reports would take too long. Each worker then picks the multiples of a power of two, so that
+        workers with different clocks still have epochs in common."""
         # Without steps, the epoch is skipped, or the script may only have replayed it.
         if self._first_steps_by_index and self._stepping_thread_id == get_ident():
             self._report_epoch(position, loader)
@@ -138,7 +137,7 @@ class ReplicaCheck:
         self._report(position, values, loader, None if is_partial else self._planned_samples_by_loader.get(loader))
         self._cost_s = time.thread_time() - start_s
 
-    def after_script(self) -> None:
+    def before_exit(self) -> None:
         """Leaves out weights that the script has changed since its last step: worker 0 alone may load the best ones, or
         merge an adapter. If the run has no step, reports them anyway: the script may have stepped unnoticed."""
         has_no_step = not (self._runtime.step_number or self._runtime.finished)

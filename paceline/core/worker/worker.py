@@ -10,20 +10,11 @@ import os
 import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor, nn, optim
 
-from paceline.core.advice.augmentation_check import AugmentationCheck
-from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
-from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
-from paceline.core.advice.last_batch_check import LastBatchCheck
-from paceline.core.advice.local_weights_check import LocalWeightsCheck
-from paceline.core.advice.lost_optimizer_check import find_emptied_optimizers, warn_of_lost_state
-from paceline.core.advice.schedule_end_check import ScheduleEndCheck
-from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data import sharded_stream
@@ -43,15 +34,14 @@ from paceline.core.process import file_sharing
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.core.restart.initial_weights import copy_values
 from paceline.core.restart.replay_output import PostTrainingSilencer
-from paceline.core.restart.stored_variables import RESUMED
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.steps.stop_points import StopPoints
 from paceline.core.variables.checksums import is_plain_dense
+from paceline.core.worker.check_selection import select_checks
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.frozen_parameters import FrozenParameters
 from paceline.core.worker.idle_optimizers import IdleOptimizerTracker
-from paceline.core.worker.replica_check import ReplicaCheck
 from paceline.core.worker.restart_probe import probes_of_paceline_check
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
@@ -78,7 +68,6 @@ class Worker:
             is_restarted=bool(runtime.variable_calls.restart_reason),
         )
         self._idle_optimizers = IdleOptimizerTracker(self.dist_optimizers)
-        self._emptied_optimizers = list[optim.Optimizer]()
         self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
         self.master_weights = MasterWeightCopier(
             self.rank,
@@ -89,22 +78,11 @@ class Worker:
         self._num_real_steps = 0  # replayed steps do not count
         self.script_loops = ScriptLoopTracker(runtime, runtime.loop_state, self._step_claims, self, self.master_weights)
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
-        self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
-        self._replica_check = ReplicaCheck(runtime)
         self._sharders = weakref.WeakValueDictionary[int, BatchSharder]()  # by the loader's index
-        self._last_batch_check = LastBatchCheck(self._sharders, runtime.show_notice)
-        self.zero_grad_tracker = ZeroGradTracker(
-            self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
-        )
+        self.zero_grad_tracker = ZeroGradTracker(self.dist_optimizers, runtime.on_zero_grad, self._before_zero_grad)
         self.extensions: list[Extension] = probes_of_paceline_check(runtime, self.script_loops)
         self.closure_result = SimpleNamespace(loss=None)  # what the closure of the running step has returned
         self._are_gradients_averaged = False  # True if the backward pass has already averaged this step's gradients
-        has_peers = self.job.workers > 1
-        self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)
-        self._duplicate_gradient_check = DuplicateGradientCheck(runtime.report_gradient_fingerprint, enabled=has_peers)
-        # Skip the shuffle check in a restarted script, whose data order is restored only after its loop has begun.
-        is_compared = has_peers and self.job.data == "shared" and not runtime.variable_calls.restart_reason
-        self._user_shuffle_check = ManualShuffleCheck(runtime.report_row_order_hashes) if is_compared else None
         self.post_training_silencer = PostTrainingSilencer(runtime.show_notice if self.rank == 0 else lambda _: None)
         self.resume_setup_checker = ResumeSetupChecker(
             self.job,
@@ -115,7 +93,7 @@ class Worker:
             kept_objects=runtime.script_state.kept_objects,
             loops=self.script_loops,
         )
-        self._schedule_end_check = ScheduleEndCheck(runtime, self._sharders, self.resume_setup_checker)
+        self._checks = select_checks(runtime, self._sharders, self.resume_setup_checker)
         runtime.script_state.register_owner(self)
 
     def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
@@ -194,18 +172,11 @@ class Worker:
             from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
 
             return wrap_dispatched_loader(self.runtime, loader, index, self.script_loops, count)
-        self._replica_check.add_loader(index, loader, is_counted_by_script=count is not None)
         wrapped = wrap_loader(loader, index, self.runtime.data_shard, self.script_loops, count, shards=shards)
         self._sharders[index] = wrapped._paceline
         if self.runtime.unwrapped_check is not None:
             self.runtime.unwrapped_check.lr_schedule_check.add_loader(loader, wrapped._paceline)
-        if self._user_shuffle_check is not None:
-            self._user_shuffle_check.add_loader(index, loader)
-            wrapped._paceline.before_epoch = partial(self._user_shuffle_check.before_epoch, index, loader)
-        elif self.rank == 0 and self.runtime.variable_calls.restart_reason == RESUMED and not self.job.batches_per_step:
-            sharder: Any = weakref.proxy(wrapped._paceline)  # a cycle would keep the loader's processes alive
-            check = AugmentationCheck(self.runtime.show_notice)
-            wrapped._paceline.before_epoch = partial(check.before_epoch, sharder)
+        self._checks.after_wrap_loader(index, wrapped._paceline, is_counted_by_script=count is not None)
         return wrapped
 
     def _register_loader(self, loader: Any) -> tuple[int, ShardSource | None]:
@@ -259,97 +230,100 @@ class Worker:
         return self.runtime.schedulers_frozen or not self.stepped
 
     def before_batch(self) -> None:
-        self._grad_after_step_check.warn_if_grads_were_read()
+        self._checks.before_batch()
         self.zero_grad_tracker.discount_batch_if_zeroed()
         self.runtime.warn_of_unwrapped_objects()
 
     def after_trained_batch(self) -> None:
-        self._local_weights_check.forget_reads()
+        self._checks.after_trained_batch()
         self._stop_points.before_next_batch()
 
     def before_loop(self, loader: int, *, is_nested: bool) -> None:
-        self._replica_check.before_loop(loader, is_nested=is_nested)
-        if not is_nested:
-            self._last_batch_check.before_loop(loader)
-            self._schedule_end_check.before_loop(loader)
+        self._checks.before_loop(loader, is_nested=is_nested)
 
     def after_epoch(self, loader: int, epoch: int) -> None:
         position = f"after epoch {epoch}" + f" of loader {loader}" * (loader > 0)
-        self._replica_check.after_epoch(position, epoch + loader, loader)
-        self._last_batch_check.after_epoch(loader)
-        self._schedule_end_check.after_epoch(loader)
+        self._checks.after_epoch(position, epoch + loader, loader)
 
-    def _run_checks_before_zero_grad(self) -> None:
-        self._grad_after_step_check.warn_if_grads_were_read()
+    def _before_zero_grad(self) -> None:
+        self._checks.before_zero_grad()
         self.script_loops.prefetch_tracker.detect_prefetch()
 
     def step_optimizer(self, index: int, *, skip_gradient: bool = False) -> bool:
         """Takes one step of optimizer ``index``, together with other workers as ``--pace`` says. Returns True if this
         worker's gradient was applied. ``skip_gradient``: True to take part without a gradient."""
+        self._record_step_call(index)
+        if self._should_skip_step(index):
+            self.script_loops.after_step()
+            return False
+        self._stop_points.before_step(index)
+        self.script_loops.leftovers.before_step(index)
+        self._prepare_real_step(index)
+        if not skip_gradient:
+            self._check_and_clip_gradients(index)
+        if self._step_claims is not None and not self._step_claims.finish_batch(skip_gradient=skip_gradient):
+            return False
+        is_applied = self._update_parameters(index, skip_gradient=skip_gradient)
+        self.script_loops.leftovers.after_step(index)
+        self.script_loops.after_step()
+        self._checks.after_step(index, has_gradient=not skip_gradient)
+        self._stop_points.after_step(index)
+        return is_applied
+
+    def _record_step_call(self, index: int) -> None:
+        """Also stops or silences a script that keeps stepping after training has ended."""
         self.script_loops.before_step()
         self._idle_optimizers.record_step(index)
-        self._last_batch_check.before_step()
+        self._checks.on_step_call()
         is_after_end = self.runtime.finished and not self.runtime.may_finish_batch(index)
         if is_after_end and not self.script_loops.leftovers.was_taken_by_peers(index, consume=False):
             self.runtime.stop_if_requested()
             self.post_training_silencer.on_step()
         self.zero_grad_tracker.forget_zero_grad(index)
-        if (
+
+    def _should_skip_step(self, index: int) -> bool:
+        """True for a replayed or dummy batch, and after training has ended. Call it only once in a step."""
+        return (
             self.script_loops.should_skip_step(index, consume=True)
             or not self.runtime.may_step(index)
             or (self._step_claims is not None and self.script_loops.is_on_dummy_batch)
-        ):
-            self.script_loops.after_step()
-            return False
-        self._stop_points.before_step(index)
-        self.script_loops.leftovers.before_step(index)
-        self._local_weights_check.before_step(index)
+        )
+
+    def _prepare_real_step(self, index: int) -> None:
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
         self.resume_setup_checker.before_real_step()
         file_sharing.current.before_step()
         if self._num_real_steps.bit_count() <= 1:  # before steps 0, 1, 2, 4, 8, ...
             self.changed_parameters.warn_if_inexact()
-        if not self._num_real_steps and self.runtime.variable_calls.restart_reason and self.runtime.step_number:
-            self._emptied_optimizers = find_emptied_optimizers(self.dist_optimizers)
+        self._checks.before_step(index)
         for extension in self.extensions:
             extension.before_real_step()
-        if not skip_gradient:
-            self._check_and_clip_gradients(index)
-        if self._step_claims is not None and not self._step_claims.finish_batch(skip_gradient=skip_gradient):
-            return False
+
+    def _check_and_clip_gradients(self, index: int) -> None:
+        """Called before each step that uses the gradients. Clips them as ``--clip`` says."""
+        is_unneeded = self._step_claims is not None and self._step_claims.is_batch_gradient_unneeded
+        if not (is_unneeded or self._are_gradients_averaged):
+            self._checks.on_own_gradients(index)
+        if self.job.clip is not None:  # at ``--pace sync``, this clips by the norm of the averaged gradient
+            remote = (parameter for extension in self.extensions for parameter in extension.remote_parameters(index))
+            nn.utils.clip_grad_norm_([*self.dist_optimizers[index].parameters, *remote], self.job.clip)
+
+    def _update_parameters(self, index: int, *, skip_gradient: bool) -> bool:
         for extension in self.extensions:
             extension.send_gradients(index, skip_gradient=skip_gradient)
         self.script_loops.before_real_step()
-        self._schedule_end_check.before_real_step()
         self._num_real_steps += 1
-        self._replica_check.before_step(index)
+        self._checks.before_update(index)
         is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)
-        self._replica_check.after_step(index)
-        warn_of_lost_state(self._emptied_optimizers, self.runtime.show_notice)
+        self._checks.after_update(index)
         if self.runtime.finished and self.dist_optimizers[index].period.has_only_earlier_changes:
             self.runtime.average_last_changes()
         if self._step_claims is not None:
             self._step_claims.after_step()
         for extension in self.extensions:
             extension.after_step(index, self.runtime.gradient_weight_by_rank)
-        self.script_loops.leftovers.after_step(index)
-        if not skip_gradient:
-            self._grad_after_step_check.watch_gradients(self.dist_optimizers[index].parameters)
-        self.script_loops.after_step()
-        self._local_weights_check.forget_reads()
-        self._stop_points.after_step(index)
         return is_applied
-
-    def _check_and_clip_gradients(self, index: int) -> None:
-        """Called before each step that uses the gradients. Clips them as ``--clip`` says."""
-        parameters = self.dist_optimizers[index].parameters
-        is_unneeded = self._step_claims is not None and self._step_claims.is_batch_gradient_unneeded
-        if index == 0 and not (is_unneeded or self._are_gradients_averaged):
-            self._duplicate_gradient_check.before_step(parameters)
-        if self.job.clip is not None:  # at ``--pace sync``, this clips by the norm of the averaged gradient
-            remote = (parameter for extension in self.extensions for parameter in extension.remote_parameters(index))
-            nn.utils.clip_grad_norm_([*parameters, *remote], self.job.clip)
 
     def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the averaged gradient. ``param_mask`` has a byte per parameter: 1 to include it."""
@@ -377,7 +351,7 @@ class Worker:
     def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
         """All-reduces the values of a ``run.sum`` or ``run.mean``. Every worker must call it at the same line."""
         self.script_loops.prefetch_tracker.end_epochs_at_new_sum_site(reduce_request.call_site_id)
-        self._grad_after_step_check.clear_reads()
+        self._checks.before_sum()
         self.script_loops.script_variables.unmute_after_last_replay()
         if self.script_loops.is_replaying_batches or (
             self._step_claims is not None and not self._step_claims.can_all_reduce()
@@ -417,13 +391,10 @@ class Worker:
     def finish(self) -> None:
         """Leaves the run when the script has ended."""
         if not self.runtime.is_closed:
-            self._grad_after_step_check.warn_if_grads_were_read()
-            self._local_weights_check.warn_if_result_is_unaveraged()
+            self._checks.after_script()
             self.script_loops.end_open_loops()
-            self._last_batch_check.check_last_loop()
-            self._schedule_end_check.after_script()
             self.changed_parameters.warn_if_inexact()
-            self._replica_check.after_script()
+            self._checks.before_exit()
             if self._step_claims is not None and not self.runtime.finished:
                 self._step_claims.warn_if_exited_mid_step()
         self.runtime.finish()

@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn, optim
 
-from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
 from paceline.core.data.sample_count import count_samples
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.optimizers import inner_optimizers, parameter_set
@@ -75,7 +74,6 @@ class DdpWorker(Worker):
         self._files = files
         self._wrap_optimizer = wrap_optimizer
         self._lockstep = runtime.lockstep_calls
-        self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=False)  # see gradient_reads.py
         self.log = ReplayLog(runtime)
         self.local_rank_change = LocalRankChange(self.log, self.job, self.rank)
         self.models = list[nn.Module]()
@@ -548,7 +546,7 @@ class DdpWorker(Worker):
         self.average_local_steps()
         if not self._loaders.is_read_by_thread:  # else the script may be within a step
             epoch = self._loaders.epoch
-            self._replica_check.after_epoch(f"after epoch {epoch} (step {self.log.num_steps})", epoch)
+            self._checks.after_epoch(f"after epoch {epoch} (step {self.log.num_steps})", epoch, None)
 
     def average_local_steps(self) -> None:
         if any(each.period.has_unsent_changes for each in self.dist_optimizers):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -11,11 +13,11 @@ from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 def hash_first_steps(first_row: int, dtype: torch.dtype) -> int:
     table = torch.nn.Parameter(torch.randn(10_000, 4, dtype=dtype, generator=torch.Generator().manual_seed(0)))
     reports = []
-    check = DuplicateGradientCheck(reports.append, enabled=True)
+    check = DuplicateGradientCheck([SimpleNamespace(parameters=[table])], reports.append)
     for row in range(first_row, first_row + 10):
         table.grad = None
         table[row].abs().square().sum().backward()
-        check.before_step([table])
+        check.on_own_gradients(0)
     (fingerprint,) = reports
     return fingerprint
 

@@ -1,0 +1,43 @@
+"""Selects the checks that watch a worker's script."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from paceline.core.advice.augmentation_check import AugmentationCheck
+from paceline.core.advice.check_events import Check, CheckList
+from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
+from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
+from paceline.core.advice.last_batch_check import LastBatchCheck
+from paceline.core.advice.local_weights_check import LocalWeightsCheck
+from paceline.core.advice.lost_optimizer_check import LostOptimizerCheck
+from paceline.core.advice.schedule_end_check import ScheduleEndCheck
+from paceline.core.advice.shuffle_check import ManualShuffleCheck
+from paceline.core.checkpoint.script_setup import ResumeSetupChecker
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.restart.stored_variables import RESUMED
+from paceline.core.worker.replica_check import ReplicaCheck
+from paceline.core.worker.runtime import WorkerRuntime
+
+
+def select_checks(runtime: WorkerRuntime, sharders: Mapping[int, BatchSharder], setup: ResumeSetupChecker) -> CheckList:
+    job = runtime.job
+    restart_reason = runtime.variable_calls.restart_reason
+    checks: list[Check] = [
+        ReplicaCheck(runtime),
+        LastBatchCheck(sharders, runtime.show_notice),
+        ScheduleEndCheck(runtime, sharders, setup),
+    ]
+    if job.workers > 1:
+        checks.append(DuplicateGradientCheck(runtime.dist_optimizers, runtime.report_gradient_fingerprint))
+        if runtime.rank == 0 and not job.is_ddp_script:  # an unchanged script gets averaged gradients if it reads them
+            checks.append(GradAfterStepCheck(runtime.dist_optimizers, runtime.show_notice))
+        if job.data == "shared" and not restart_reason:  # a restart restores the data's order only within the loop
+            checks.append(ManualShuffleCheck(runtime.report_row_order_hashes))
+    if runtime.rank == 0 and not job.pace.sends_gradients:
+        checks.append(LocalWeightsCheck(job, runtime.dist_optimizers, runtime.show_notice))
+    if restart_reason:
+        checks.append(LostOptimizerCheck(runtime))
+    if runtime.rank == 0 and restart_reason == RESUMED and not job.batches_per_step:
+        checks.append(AugmentationCheck(runtime.show_notice))
+    return CheckList(checks)
