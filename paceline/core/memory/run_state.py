@@ -199,7 +199,7 @@ class RunState(TrackedRunState):
     is_balance_requested = _shared_array_field(1)  # 1 once ``--pace auto`` has turned ``--balance`` on
     needs_equal_batches = _shared_array_field(1)  # 1 if it must not do so
     resizable_batch_size = _shared_array_field(1)  # the training loader's; 0 unless its batches can be resized
-    requested_snapshot_step = _shared_array_field(1)  # see ``LockstepCalls.request_snapshots``
+    requested_snapshot_step = _shared_array_field(1)  # see ``RankCalls.request_snapshots``
     has_several_optimizers = _shared_array_field(1)  # 1 once a script has wrapped a second optimizer, or one again
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory

@@ -19,7 +19,7 @@ from paceline.core.memory.secret_log import SecretLog
 from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
 from paceline.core.worker.runtime_steps import RuntimeSteps
-from paceline.protocol.lockstep import RankGoneError, check_all_arrived
+from paceline.protocol.lockstep import RankCalls, RankGoneError, check_all_arrived
 from paceline.protocol.sync_steps import EXITED, Waiting
 
 LOCKSTEP_TENSOR_NAME = "all_gather"  # tensor name under which the parts of an all-gather are sent between hosts
@@ -27,7 +27,7 @@ _SIZE_STRUCT = struct.Struct("=Q")
 _SNAPSHOT_TIMEOUT_S = 120.0
 
 
-class LockstepCalls(Protocol):
+class LockstepCalls(RankCalls, Protocol):
     @property
     def allreduce(self) -> ChunkedAllReduce: ...
 
@@ -41,46 +41,14 @@ class LockstepCalls(Protocol):
         """Returns each rank's ``data``; waits for the replacements of dead ranks. If this rank's dead predecessor had
         already entered the call, the predecessor's data is used. Raises RankGoneError, HostError."""
 
-    def share_secrets(self, index: int, data: bytes) -> bytes:
-        """Returns the ``data`` of rank 0's call number ``index``, and waits for it. The data stays in memory until the
-        launcher ends: a replacement gets the same, and a resumed rank 0 must call again. Raises ConfigError."""
-
     def replace_history(self, data: bytes) -> None:
         """Stores this rank's history, which checkpoints include and ``load_variables`` returns. Raises HostError."""
-
-    def append_history(self, data: bytes) -> None:
-        """Appends to the history. The data is stored before any later step or collective of this rank takes effect."""
-
-    def request_snapshots(self, step: int) -> None:
-        """Asks all ranks for a snapshot of their script at the end of a step that this rank has yet to begin."""
-
-    def answer_snapshot_request(self, step: int) -> None:
-        """Reports that this rank's history has the snapshot of this step, or will never have it."""
-
-    def wait_for_snapshot(self, rank: int, step: int) -> None:
-        """Waits for that rank's answer. Gives up if the rank has ended, the run is stopping, or after two minutes."""
 
     def count_pushed_steps(self, index: int) -> int:
         """Returns how many synchronous steps of a wrapped optimizer include this rank's gradient."""
 
-    def count_checkpoint_steps(self) -> list[int] | None:
-        """Returns each optimizer's synchronous step count in the checkpoint that this process resumes from, if any."""
-
-    def join_after_replay(self, has_stepped: bool) -> None:
-        """Joins the run's steps and loads the run's parameters. Waits for the dead process's last step.
-        ``has_stepped``: True if the script has replayed a step since an optimizer was last wrapped."""
-
-    def save_checkpoint_if_due(self) -> None:
-        """Saves this rank's part of a checkpoint now, instead of before the next step."""
-
     def average_local_steps(self) -> None:
         """Ends the current ``local:H`` period early. All ranks must call this after the same step."""
-
-    def pull_exact_parameters(self) -> None:
-        """Fetches uncompressed parameters from the coordinator, unless the script has edited any. No collective."""
-
-    def report_batches(self, samples: int, epoch: int) -> None:
-        """Reports the samples and the epoch of the next step, for metrics only."""
 
 
 class LockstepRuntime:
@@ -208,7 +176,7 @@ class LockstepRuntime:
             self.stop_without_rank(error)
 
     def pull_exact_parameters(self) -> None:
-        """Does nothing: no codec is used within a host."""
+        """Does nothing: no codec is used within a host, and a proxy sends the parameters with its answer."""
 
     def report_batches(self, samples: int, epoch: int) -> None:
         progress = self._components.progress

@@ -18,7 +18,7 @@ from paceline.core.patches import patch_list
 
 class InheritedState:
     """Create it before the script runs. ``path``, ``args``: the script's first ``sys.path`` and ``sys.argv[1:]``.
-    ``share_secrets``: see ``LockstepCalls``."""
+    ``share_secrets``: see ``RankCalls``."""
 
     def __init__(self, path: list[str], args: list[str], share_secrets: Callable[[int, bytes], bytes]) -> None:
         self._first_path = path

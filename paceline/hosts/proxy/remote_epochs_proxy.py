@@ -1,4 +1,4 @@
-"""Answers a remote worker's calls about epochs and data loaders."""
+"""Answers a remote worker's calls about epochs, data loaders, and the snapshots of its script's variables."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from typing import Any
 
 import torch
 
+from paceline.core.checkpoint.script_state import VARIABLES_KEY
 from paceline.core.data.load_balancing import SizesAndStop
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.params.flat_layout import FlatLayout
+from paceline.core.params.packing import bytes_to_tensor
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.errors import ConfigError
 from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
@@ -72,16 +74,21 @@ _CALLS_NEEDING_BATCHES = (
 
 
 class ProxyEpochHandler:
-    """Answers a remote worker's calls about data loaders, after checking them. Raises ConfigError for an unknown
-    loader, or an epoch that has not begun."""
+    """Implements ``EpochCalls``, and checks ``LoopCalls``. Raises ConfigError for an unknown loader, or an epoch that
+    has not begun."""
 
-    def __init__(self, runtime: LocalRuntime, buffers: ProxyModelBuffers) -> None:
+    def __init__(self, runtime: LocalRuntime, channel: WorkerConnection, buffers: ProxyModelBuffers) -> None:
         self._runtime = runtime
+        self._channel = channel
         self._epoch_tracker = runtime.epoch_tracker
-        self.model_buffers = buffers
+        self._model_buffers = buffers
         self._started_loaders: set[int] = set()  # data loaders that the script has begun to iterate
         # loaders that have begun a real epoch, as opposed to one that is skipped after a resume
         self._loaders_past_replay: set[int] = set()
+        self.num_missed_batches = runtime.variable_calls.num_batches_since_snapshot
+        self.forbid_replay = runtime.variable_calls.forbid_replay
+        self.load_kept_numbers = runtime.variable_calls.load_kept_numbers
+        self.set_muted = runtime.variable_calls.set_replay_muted
 
     def handle_loop_call(self, call: RpcCall) -> Any:
         """Validates a call about the script's loop over a data loader, and returns the answer to it."""
@@ -94,7 +101,7 @@ class ProxyEpochHandler:
                 loader, self._loaders_past_replay if call.is_call_to(*_CALLS_NEEDING_BATCHES) else self._started_loaders
             )
         if call.is_call_to(RpcMethods.end_loop, RpcMethods.on_loop_break):
-            self.model_buffers.receive_buffers()
+            self._model_buffers.receive_buffers()
         result = call.dispatch(self._epoch_tracker.loop_calls)
         if call.is_call_to(RpcMethods.begin_loop) or (is_continued and getattr(call, "is_open", False)):
             self._started_loaders.add(loader)
@@ -134,29 +141,32 @@ class ProxyEpochHandler:
     def start_lease(self, loader: int) -> bool:
         return self._get_lease_source(loader).start_lease()
 
+    def save_variables(self, loader: int) -> None:
+        snapshot = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
+        if loader:  # ``loader`` is 0 for a script without a loader
+            self._require_started_epoch(loader, self._loaders_past_replay)
+        self._runtime.variable_calls.save_variables(loader, snapshot.numpy().data)
+
+    def load_variables(self, rank: int) -> None:
+        send_tensor(
+            self._channel.link, VARIABLES_KEY, bytes_to_tensor(self._runtime.variable_calls.load_variables(rank))
+        )
+
+    def load_finished_epoch_snapshot(self) -> None:
+        snapshot = self._runtime.variable_calls.load_finished_epoch_snapshot()
+        send_tensor(self._channel.link, VARIABLES_KEY, bytes_to_tensor(snapshot))
+
     def current_epoch(self, loader: int) -> int:
         return self._runtime.variable_calls.current_epoch(self._validate_loader_index(loader))
 
-    def num_missed_batches(self) -> int | None:
-        return self._runtime.variable_calls.num_batches_since_snapshot()
-
     def wait_for_peer_snapshot(self, loader: int) -> int | None:
         return self._runtime.variable_calls.wait_for_peer_snapshot(self._validate_loader_index(loader))
-
-    def forbid_replay(self) -> None:
-        self._runtime.variable_calls.forbid_replay()
 
     def allow_replay(self, loader: int, num_ahead: int) -> None:
         self._runtime.variable_calls.allow_replay(self._validate_loader_index(loader), num_ahead)
 
     def save_kept_numbers(self, record: bytes) -> None:
         self._runtime.variable_calls.save_kept_numbers(record[:MAX_RECORD_BYTES])
-
-    def load_kept_numbers(self) -> bytes | None:
-        return self._runtime.variable_calls.load_kept_numbers()
-
-    def set_muted(self, is_muted: bool) -> None:
-        self._runtime.variable_calls.set_replay_muted(is_muted)
 
     def _validate_loader_index(self, loader: Any) -> int:
         if not 0 <= loader < self._epoch_tracker.loaders.num_wrapped:

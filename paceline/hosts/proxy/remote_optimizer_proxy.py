@@ -1,4 +1,4 @@
-"""Rebuilds a remote worker's optimizer in its proxy, and applies what the worker's script has set or loaded."""
+"""Rebuilds a remote worker's optimizers in its proxy, and answers the worker's calls about them."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.errors import ConfigError
+from paceline.hosts.allreduce.placement import job_allows_mirrors
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.rebuild_optimizer import (
     add_embedding_placeholder,
@@ -27,16 +28,191 @@ from paceline.hosts.links.rebuild_optimizer import (
 )
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
+from paceline.hosts.proxy.remote_epochs_proxy import ProxyModelBuffers
 from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradientReceiver
 from paceline.hosts.proxy.remote_parameters_proxy import ProxyParameterSender
 from paceline.hosts.proxy.remote_period_proxy import ProxyPeriod
 from paceline.hosts.proxy.standby_checkpoint_proxy import ProxyStandby
 from paceline.protocol import messages
+from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages, remote_messages
-from paceline.protocol.hosts.rpc_methods import OptimizerDescription
+from paceline.protocol.hosts.rpc_methods import OptimizerCalls, OptimizerDescription, PushedGradientsInfo
+from paceline.protocol.schedule import SchedulerCount
 
 
-def wrap_remote_optimizer(
+class ProxyOptimizerHandler(OptimizerCalls):
+    """Answers a remote worker's calls about optimizers and their steps. Raises ConfigError for an unknown optimizer."""
+
+    def __init__(self, runtime: LocalRuntime, channel: WorkerConnection, buffers: ProxyModelBuffers) -> None:
+        self._runtime = runtime
+        self._channel = channel
+        self._model_buffers = buffers
+        self.by_index: dict[int, ProxyOptimizer] = {}
+        channel.inbox.on_step_applied = self._route_step_applied_message
+
+    def wrap_optimizer(self, description: OptimizerDescription) -> tuple[int, int] | None:
+        dist_optimizer, memory_handle = _wrap_remote_optimizer(self._runtime, description, self._channel)
+        self.by_index[dist_optimizer.index] = dist_optimizer
+        return memory_handle
+
+    def step_optimizer(
+        self, dist_optimizer: int, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes, edits: bytes
+    ) -> bool:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        proxy_optimizer.receiver.receive_gradients(pushed)
+        proxy_optimizer.apply_parameter_edits(edits)
+        proxy_optimizer.set_hyperparameters(settings)
+        self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
+        return self._step_with_peers(proxy_optimizer, pushed, skip_gradient=skip_gradient)
+
+    def claim_batch(self, num_batches: int, prefetches: bool) -> BatchClaim:
+        self._model_buffers.receive_buffers()
+        return self._runtime.claim_batch(num_batches, prefetches)
+
+    def store_batch_gradient(
+        self, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes
+    ) -> BatchClaim | None:
+        proxy_optimizer = self._get_optimizer(0)
+        proxy_optimizer.receiver.receive_gradients(pushed)
+        proxy_optimizer.set_hyperparameters(settings)
+        self._model_buffers.receive_buffers()
+        self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
+        return self._runtime.store_batch_gradient(skip_gradient=skip_gradient)
+
+    def push_parameter_edits(self, dist_optimizer: int, edits: bytes) -> None:
+        self._get_optimizer(dist_optimizer).apply_parameter_edits(edits, at_epoch_end=True)
+
+    def flush(self, settings: dict[int, bytes]) -> None:
+        for index, changed in settings.items():
+            self._get_optimizer(index).set_hyperparameters(changed)
+        self._runtime.epoch_tracker.finish_loops_left_by_break()
+
+    def grad_norm(self, dist_optimizer: int, pushed: PushedGradientsInfo, param_mask: bytes, norm_type: float) -> float:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        proxy_optimizer.receiver.receive_gradients(pushed, is_compressed=False)
+        if len(param_mask) != len(proxy_optimizer.dist_optimizer.parameters):
+            raise ConfigError(f"received a request for the norm of {len(param_mask)} parameters")
+        return self._runtime.averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
+
+    def load_checkpoint(self, dist_optimizer: int, parameters: bool, state: Any, num_undone_loads: int = 0) -> None:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        if parameters:
+            proxy_optimizer.dist_optimizer.load_broadcaster.num_checkpoints_loaded += num_undone_loads
+            with proxy_optimizer.expose_loaded_parameters():
+                self._runtime.broadcast_loaded_parameters(dist_optimizer)
+                # Broadcast now, since the reply must contain the loaded parameters.
+                proxy_optimizer.dist_optimizer.load_broadcaster.broadcast_pending_load()
+        else:
+            proxy_optimizer.load_received_state(state)
+            self._runtime.broadcast_loaded_optim_state(dist_optimizer)
+
+    def get_optimizer_state(self, dist_optimizer: int) -> Any:
+        return self._get_optimizer(dist_optimizer).sender.send_optimizer_state()
+
+    def leave_allreduce(self, dist_optimizer: int) -> None:
+        self._get_optimizer(dist_optimizer).leave_allreduce()
+
+    def exchange_group_values(self, dist_optimizer: int, own_values: dict[str, str]) -> dict[str, str] | None:
+        return self._get_optimizer(dist_optimizer).route.membership.exchange_values(own_values)
+
+    def join_allreduce(
+        self, dist_optimizer: int, placement: str, same_host_ranks: Sequence[int]
+    ) -> tuple[int, int] | None:
+        return self._get_optimizer(dist_optimizer).join_allreduce(placement, same_host_ranks)
+
+    def is_host_healthy(self, dist_optimizer: int) -> bool:
+        return self._get_optimizer(dist_optimizer).route.is_group_intact is True
+
+    def may_fragment_arrive(self, dist_optimizer: int, fragment: int) -> bool:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        is_sent = proxy_optimizer.period.fragment_exchange.check_sent(fragment)
+        has_member_left = proxy_optimizer.route.will_group_end(contributors=())
+        return is_sent is not False and not has_member_left and self.is_host_healthy(dist_optimizer)
+
+    def save_before_local_step(self, dist_optimizer: int) -> None:
+        self._runtime.components.checkpointer.save_if_due(next_optimizers=[self._get_optimizer(dist_optimizer).index])
+
+    def finish_offload(self) -> None:
+        self._runtime.finish_offload([*self.by_index.values()])
+
+    def count_pushed_steps(self, index: int) -> int:
+        return self._runtime.lockstep_calls.count_pushed_steps(self._get_optimizer(index).index)
+
+    def average_local_steps(self, settings: dict[int, bytes]) -> None:
+        self.flush(settings)
+        self._runtime.lockstep_calls.average_local_steps()
+
+    def stop_between_iterations(self, settings: dict[int, bytes]) -> None:
+        self.flush(settings)
+        self._runtime.stop_between_iterations()
+
+    def report_local_step(
+        self,
+        dist_optimizer: int,
+        skip_gradient: bool,
+        nonfinite_param: int | None = None,
+        update: PushedGradientsInfo | None = None,
+        compute_time_s: float = 0.0,
+    ) -> None:
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        self._runtime.components.progress.remote_compute_s = compute_time_s
+        proxy_optimizer.period.prepare_step(nonfinite_param, update)
+        if update is None:
+            self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+        else:
+            self._step_with_peers(proxy_optimizer, update, skip_gradient=skip_gradient)
+
+    def on_zero_grad(self, index: int, current_batch: bool) -> None:
+        self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
+
+    def report_scheduler_steps(self, counts: list[SchedulerCount]) -> None:
+        self._runtime.components.script_counters.remote_scheduler_steps = counts
+
+    def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
+        self._get_optimizer(dist_optimizer).route.peer_bytes += size_bytes
+
+    def pause_standby(self, dist_optimizer: int, is_paused: bool) -> None:
+        if (standby := self._get_optimizer(dist_optimizer).sender.standby) is not None:
+            standby.is_paused = is_paused
+
+    def report_missed_average(self, dist_optimizer: int, fragment: int) -> None:
+        self._get_optimizer(dist_optimizer).period.first_missed_fragment = fragment
+
+    def offer_to_regroup(self, dist_optimizer: int, host_key: int) -> None:
+        self._get_optimizer(dist_optimizer).route.membership.offer_at_end_of_shard(host_key)
+
+    def regroup_after_join(self, call: Any) -> None:
+        owners = self._runtime.epoch_tracker.batches.sharding.owners_after_join(call.loader)
+        if self._runtime.rank in owners and job_allows_mirrors(self._runtime.job):
+            for proxy_optimizer in self.by_index.values():
+                proxy_optimizer.route.after_resharding(owners)
+
+    def _route_step_applied_message(self, message: mirror_messages.StepApplied) -> None:
+        if message.dist_optimizer in self.by_index:
+            self.by_index[message.dist_optimizer].route.allow_sending_next_step(message.step)
+
+    def _step_with_peers(
+        self, proxy_optimizer: ProxyOptimizer, pushed: PushedGradientsInfo, *, skip_gradient: bool
+    ) -> bool:
+        proxy_optimizer.route.before_step(pushed.group_host_key)
+        with proxy_optimizer.route.report_regrouping():
+            is_applied = self._step_if_allowed(proxy_optimizer.index, skip_gradient=skip_gradient)
+        if self._runtime.has_joined:
+            proxy_optimizer.route.after_step(has_training_ended=self._runtime.finished)
+        return is_applied
+
+    def _step_if_allowed(self, dist_optimizer: int, *, skip_gradient: bool) -> bool:
+        return self._runtime.may_step(dist_optimizer) and self._runtime.step_optimizer(
+            dist_optimizer, skip_gradient=skip_gradient
+        )
+
+    def _get_optimizer(self, index: int) -> ProxyOptimizer:
+        if index not in self.by_index:
+            raise ConfigError(f"worker {self._runtime.rank} referred to optimizer {index}, which does not exist")
+        return self.by_index[index]
+
+
+def _wrap_remote_optimizer(
     runtime: LocalRuntime, description: OptimizerDescription, channel: WorkerConnection
 ) -> tuple[ProxyOptimizer, tuple[int, int] | None]:
     """Rebuilds and wraps a remote worker's optimizer in its proxy. A collective. Raises ConfigError.

@@ -1,10 +1,9 @@
-"""Answers a remote worker's calls: ``WorkerProxy`` implements the methods of ``protocol/hosts/rpc_methods.py``."""
+"""Receives a remote worker's calls (``protocol/hosts/rpc_methods.py``), passes each to its handler, and answers."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -30,13 +29,12 @@ from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.script_errors import explain_failure
 from paceline.errors import ConfigError, PacelineError
 from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
-from paceline.hosts.allreduce.placement import job_allows_mirrors
 from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.joiner_weights import NeededWeights, find_needed_weights
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyModelBuffers
 from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
-from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizer, wrap_remote_optimizer
+from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizerHandler
 from paceline.hosts.proxy.remote_parts_proxy import ProxyParts
 from paceline.hosts.proxy.remote_store_proxy import ProxyStore
 from paceline.hosts.remote.link_probe import PROBE_TENSOR_NAME, make_probe_tensor
@@ -45,20 +43,20 @@ from paceline.network.link import LinkEndedError
 from paceline.network.tensor_inbox import send_tensor
 from paceline.protocol import messages
 from paceline.protocol.applied_steps import RecentSteps
-from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.gradient_chunks import GradientRange
-from paceline.protocol.hosts import mirror_messages, remote_messages
+from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import (
+    EpochCalls,
+    OptimizerCalls,
     OptimizerDescription,
     ProxyCalls,
-    PushedGradientsInfo,
     RemoteProcessInfo,
     RpcCall,
     RpcMethods,
     RuntimeCalls,
 )
+from paceline.protocol.lockstep import RankCalls
 from paceline.protocol.loop_calls import LoopCalls
-from paceline.protocol.schedule import SchedulerCount
 from paceline.system.map_via_proc import host_id
 from paceline.system.process_memory import return_freed_memory_to_os
 from paceline.system.system_calls import memfd_create
@@ -66,7 +64,7 @@ from paceline.system.system_calls import memfd_create
 _POLL_INTERVAL_S = 0.02
 
 
-class WorkerProxy(ProxyEpochHandler, ProxyCalls):
+class WorkerProxy(ProxyCalls):
     def __init__(
         self,
         context: ProcessContext,
@@ -75,24 +73,21 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         buffers: ProxyModelBuffers,
         parts: ProxyParts,
     ) -> None:
-        super().__init__(runtime, buffers)
+        self._runtime = runtime
+        self._model_buffers = buffers
         self._parts = parts
         self._context = context
         self._channel = channel
-        self._proxy_optimizer_by_index: dict[int, ProxyOptimizer] = {}
+        self._epochs = ProxyEpochHandler(runtime, channel, buffers)
+        self._optimizers = ProxyOptimizerHandler(runtime, channel, buffers)
         self._stores: list[ProxyStore] = []
         self._is_script_finished = False
         self._had_joined_at_last_reply = runtime.has_joined
         self._reported_traffic_bytes = 0  # number of sent and received bytes that were reported to the launcher
-        channel.inbox.on_step_applied = self._route_step_applied_message
         if context.job.leave is not None:
             runtime.save_final_weights = partial(
                 write_final_weights, Path(context.job.leave), runtime.dist_optimizers, channel
             )
-
-    def _route_step_applied_message(self, message: mirror_messages.StepApplied) -> None:
-        if message.dist_optimizer in self._proxy_optimizer_by_index:
-            self._proxy_optimizer_by_index[message.dist_optimizer].route.allow_sending_next_step(message.step)
 
     def serve(self) -> None:
         """Answers the worker's calls until its script has ended."""
@@ -107,7 +102,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 with suppress(LinkEndedError) if self._is_script_finished else self._channel.raise_on_disconnect():
                     self._channel.link.send(response)
         finally:
-            for dist_optimizer in self._proxy_optimizer_by_index.values():
+            for dist_optimizer in self._optimizers.by_index.values():
                 dist_optimizer.route.stop()
 
     def _handle_request(self, request: remote_messages.RpcRequest) -> remote_messages.RpcResponse:
@@ -122,11 +117,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 if call is request.call:
                     self._runtime.components.progress.remote_compute_s = request.compute_time_s
                 if call.belongs_to_protocol(LoopCalls):
-                    value = self.handle_loop_call(call)
+                    value = self._epochs.handle_loop_call(call)
                     if value and call.is_call_to(RpcMethods.wait_for_more_batches):
-                        self._regroup_after_join(call)
+                        self._optimizers.regroup_after_join(call)
                 else:
-                    value = call.dispatch(self._runtime if call.belongs_to_protocol(RuntimeCalls) else self)
+                    value = call.dispatch(self._find_handler(call))
         except PacelineError as error:
             if request.call.is_call_to(RpcMethods.finish):
                 raise  # the script has ended, so this process reports the error
@@ -140,154 +135,22 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             failure = messages.ProcessFailed("SystemExit", "training is over")
         return remote_messages.RpcResponse(self._send_updates_and_build_status(request.call), value, failure)
 
-    def _regroup_after_join(self, call: Any) -> None:
-        owners = self._epoch_tracker.batches.sharding.owners_after_join(call.loader)
-        if self._context.rank in owners and job_allows_mirrors(self._context.job):
-            for proxy_optimizer in self._proxy_optimizer_by_index.values():
-                proxy_optimizer.route.after_resharding(owners)
+    def _find_handler(self, call: RpcCall) -> OptimizerCalls | RuntimeCalls | RankCalls | EpochCalls | ProxyCalls:
+        if call.belongs_to_protocol(OptimizerCalls):
+            return self._optimizers
+        if call.belongs_to_protocol(RuntimeCalls):
+            return self._runtime
+        if call.belongs_to_protocol(RankCalls):
+            return self._runtime.lockstep_calls
+        return self._epochs if call.belongs_to_protocol(EpochCalls) else self
 
-    # --- calls of the worker; ``ProxyEpochHandler`` answers those about data loaders ---
+    # --- ``ProxyCalls`` ---
 
     def register(self, process: RemoteProcessInfo) -> bool:
         return False  # too late to switch to shared memory: the worker is using this proxy already
 
-    def report_local_step(
-        self,
-        dist_optimizer: int,
-        skip_gradient: bool,
-        nonfinite_param: int | None = None,
-        update: PushedGradientsInfo | None = None,
-        compute_time_s: float = 0.0,
-    ) -> None:
-        proxy_optimizer = self._get_optimizer(dist_optimizer)
-        self._runtime.components.progress.remote_compute_s = compute_time_s
-        proxy_optimizer.period.prepare_step(nonfinite_param, update)
-        if update is None:
-            self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
-        else:
-            self._step_with_peers(proxy_optimizer, update, skip_gradient=skip_gradient)
-
-    def on_zero_grad(self, index: int, current_batch: bool) -> None:
-        self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
-
-    def report_scheduler_steps(self, counts: list[SchedulerCount]) -> None:
-        self._runtime.components.script_counters.remote_scheduler_steps = counts
-
-    def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
-        self._get_optimizer(dist_optimizer).route.peer_bytes += size_bytes
-
-    def pause_standby(self, dist_optimizer: int, is_paused: bool) -> None:
-        if (standby := self._get_optimizer(dist_optimizer).sender.standby) is not None:
-            standby.is_paused = is_paused
-
-    def wrap_optimizer(self, description: OptimizerDescription) -> tuple[int, int] | None:
-        dist_optimizer, memory_handle = wrap_remote_optimizer(self._runtime, description, self._channel)
-        self._proxy_optimizer_by_index[dist_optimizer.index] = dist_optimizer
-        return memory_handle
-
-    def step_optimizer(
-        self, dist_optimizer: int, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes, edits: bytes
-    ) -> bool:
-        proxy_optimizer = self._get_optimizer(dist_optimizer)
-        proxy_optimizer.receiver.receive_gradients(pushed)
-        proxy_optimizer.apply_parameter_edits(edits)
-        proxy_optimizer.set_hyperparameters(settings)
-        self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
-        return self._step_with_peers(proxy_optimizer, pushed, skip_gradient=skip_gradient)
-
-    def _step_with_peers(
-        self, proxy_optimizer: ProxyOptimizer, pushed: PushedGradientsInfo, *, skip_gradient: bool
-    ) -> bool:
-        proxy_optimizer.route.before_step(pushed.group_host_key)
-        with proxy_optimizer.route.report_regrouping():
-            is_applied = self._step_if_allowed(proxy_optimizer.index, skip_gradient=skip_gradient)
-        if self._runtime.has_joined:
-            proxy_optimizer.route.after_step(has_training_ended=self._runtime.finished)
-        return is_applied
-
-    def _step_if_allowed(self, dist_optimizer: int, *, skip_gradient: bool) -> bool:
-        return self._runtime.may_step(dist_optimizer) and self._runtime.step_optimizer(
-            dist_optimizer, skip_gradient=skip_gradient
-        )
-
-    def claim_batch(self, num_batches: int, prefetches: bool) -> BatchClaim:
-        self.model_buffers.receive_buffers()
-        return self._runtime.claim_batch(num_batches, prefetches)
-
-    def store_batch_gradient(
-        self, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes
-    ) -> BatchClaim | None:
-        proxy_optimizer = self._get_optimizer(0)
-        proxy_optimizer.receiver.receive_gradients(pushed)
-        proxy_optimizer.set_hyperparameters(settings)
-        self.model_buffers.receive_buffers()
-        self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
-        return self._runtime.store_batch_gradient(skip_gradient=skip_gradient)
-
-    def push_parameter_edits(self, dist_optimizer: int, edits: bytes) -> None:
-        self._get_optimizer(dist_optimizer).apply_parameter_edits(edits, at_epoch_end=True)
-
-    def flush(self, settings: dict[int, bytes]) -> None:
-        for index, changed in settings.items():
-            self._get_optimizer(index).set_hyperparameters(changed)
-        self._epoch_tracker.finish_loops_left_by_break()
-
-    def grad_norm(self, dist_optimizer: int, pushed: PushedGradientsInfo, param_mask: bytes, norm_type: float) -> float:
-        proxy_optimizer = self._get_optimizer(dist_optimizer)
-        proxy_optimizer.receiver.receive_gradients(pushed, is_compressed=False)
-        if len(param_mask) != len(proxy_optimizer.dist_optimizer.parameters):
-            raise ConfigError(f"received a request for the norm of {len(param_mask)} parameters")
-        return self._runtime.averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
-
-    def load_checkpoint(self, dist_optimizer: int, parameters: bool, state: Any, num_undone_loads: int = 0) -> None:
-        proxy_optimizer = self._get_optimizer(dist_optimizer)
-        if parameters:
-            proxy_optimizer.dist_optimizer.load_broadcaster.num_checkpoints_loaded += num_undone_loads
-            with proxy_optimizer.expose_loaded_parameters():
-                self._runtime.broadcast_loaded_parameters(dist_optimizer)
-                # Broadcast now, since the reply must contain the loaded parameters.
-                proxy_optimizer.dist_optimizer.load_broadcaster.broadcast_pending_load()
-        else:
-            proxy_optimizer.load_received_state(state)
-            self._runtime.broadcast_loaded_optim_state(dist_optimizer)
-
-    def get_optimizer_state(self, dist_optimizer: int) -> Any:
-        return self._get_optimizer(dist_optimizer).sender.send_optimizer_state()
-
-    def leave_allreduce(self, dist_optimizer: int) -> None:
-        self._get_optimizer(dist_optimizer).leave_allreduce()
-
-    def offer_to_regroup(self, dist_optimizer: int, host_key: int) -> None:
-        self._get_optimizer(dist_optimizer).route.membership.offer_at_end_of_shard(host_key)
-
-    def exchange_group_values(self, dist_optimizer: int, own_values: dict[str, str]) -> dict[str, str] | None:
-        return self._get_optimizer(dist_optimizer).route.membership.exchange_values(own_values)
-
-    def join_allreduce(
-        self, dist_optimizer: int, placement: str, same_host_ranks: Sequence[int]
-    ) -> tuple[int, int] | None:
-        return self._get_optimizer(dist_optimizer).join_allreduce(placement, same_host_ranks)
-
-    def save_before_local_step(self, dist_optimizer: int) -> None:
-        self._runtime.components.checkpointer.save_if_due(next_optimizers=[self._get_optimizer(dist_optimizer).index])
-
-    def report_missed_average(self, dist_optimizer: int, fragment: int) -> None:
-        self._get_optimizer(dist_optimizer).period.first_missed_fragment = fragment
-
-    def may_fragment_arrive(self, dist_optimizer: int, fragment: int) -> bool:
-        proxy_optimizer = self._get_optimizer(dist_optimizer)
-        is_sent = proxy_optimizer.period.fragment_exchange.check_sent(fragment)
-        has_member_left = proxy_optimizer.route.will_group_end(contributors=())
-        return is_sent is not False and not has_member_left and self.is_host_healthy(dist_optimizer)
-
-    def is_host_healthy(self, dist_optimizer: int) -> bool:
-        return self._get_optimizer(dist_optimizer).route.is_group_intact is True
-
-    def finish_offload(self) -> None:
-        self._runtime.finish_offload([*self._proxy_optimizer_by_index.values()])
-
     def wrap_buffers(self, layout: bytes) -> None:
-        self.model_buffers.register_buffers(self._runtime, decode_layout(layout))
+        self._model_buffers.register_buffers(self._runtime, decode_layout(layout))
 
     def wrap_store(self, description: OptimizerDescription) -> int:
         self._stores.append(ProxyStore(self._runtime, description, self._channel))
@@ -321,28 +184,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             }
         )
 
-    def save_variables(self, loader: int) -> None:
-        snapshot = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
-        if loader:  # ``loader`` is 0 for a script without a loader
-            self._require_started_epoch(loader, self._loaders_past_replay)
-        self._runtime.variable_calls.save_variables(loader, snapshot.numpy().data)
-
-    def load_variables(self, rank: int) -> None:
-        send_tensor(
-            self._channel.link, VARIABLES_KEY, bytes_to_tensor(self._runtime.variable_calls.load_variables(rank))
-        )
-
-    def load_finished_epoch_snapshot(self) -> None:
-        snapshot = self._runtime.variable_calls.load_finished_epoch_snapshot()
-        send_tensor(self._channel.link, VARIABLES_KEY, bytes_to_tensor(snapshot))
-
     def all_gather(self, call_id: int) -> None:
         data = self._channel.inbox.take(LOCKSTEP_TENSOR_NAME, torch.uint8).numpy().tobytes()
         for rank, part in enumerate(self._runtime.lockstep_calls.all_gather(call_id, data)):
             send_tensor(self._channel.link, f"{LOCKSTEP_TENSOR_NAME}/{rank}", bytes_to_tensor(part))
-
-    def share_secrets(self, index: int, data: bytes) -> bytes:
-        return self._runtime.lockstep_calls.share_secrets(index, data)
 
     def run_chunk_round(self, number: int, chunk: GradientRange | None, previous: GradientRange | None) -> None:
         def write(values: torch.Tensor) -> None:
@@ -362,44 +207,6 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         calls = self._runtime.lockstep_calls
         data = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
         (calls.append_history if is_appended else calls.replace_history)(data.numpy().tobytes())
-
-    def append_history(self, data: bytes) -> None:
-        self._runtime.lockstep_calls.append_history(data)
-
-    def report_batches(self, samples: int, epoch: int) -> None:
-        self._runtime.lockstep_calls.report_batches(samples, epoch)
-
-    def request_snapshots(self, step: int) -> None:
-        self._runtime.lockstep_calls.request_snapshots(step)
-
-    def answer_snapshot_request(self, step: int) -> None:
-        self._runtime.lockstep_calls.answer_snapshot_request(step)
-
-    def wait_for_snapshot(self, rank: int, step: int) -> None:
-        self._runtime.lockstep_calls.wait_for_snapshot(rank, step)
-
-    def count_pushed_steps(self, index: int) -> int:
-        return self._runtime.lockstep_calls.count_pushed_steps(self._get_optimizer(index).index)
-
-    def count_checkpoint_steps(self) -> list[int] | None:
-        return self._runtime.lockstep_calls.count_checkpoint_steps()
-
-    def join_after_replay(self, has_stepped: bool) -> None:
-        self._runtime.lockstep_calls.join_after_replay(has_stepped)
-
-    def save_checkpoint_if_due(self) -> None:
-        self._runtime.lockstep_calls.save_checkpoint_if_due()
-
-    def pull_exact_parameters(self) -> None:
-        """Does nothing: the answer carries the parameters."""
-
-    def average_local_steps(self, settings: dict[int, bytes]) -> None:
-        self.flush(settings)
-        self._runtime.lockstep_calls.average_local_steps()
-
-    def stop_between_iterations(self, settings: dict[int, bytes]) -> None:
-        self.flush(settings)
-        self._runtime.stop_between_iterations()
 
     def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
         self._runtime.unwrapped_check = UnwrappedCheck(
@@ -441,17 +248,12 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def _count_network_bytes(self) -> int:
         """Returns the worker's traffic so far. Its link to this proxy counts only if it is on another machine."""
-        routes = [optimizer.route for optimizer in self._proxy_optimizer_by_index.values()]
+        routes = [optimizer.route for optimizer in self._optimizers.by_index.values()]
         peer_bytes = sum(route.peer_bytes for route in routes)
         if self._context.run_state.is_on_this_host[self._context.rank]:
             return peer_bytes
         sent_bytes = sum(route.sent_bytes for route in routes) + sum(store.sent_bytes for store in self._stores)
         return peer_bytes + sent_bytes + self._channel.inbox.received_bytes
-
-    def _get_optimizer(self, index: int) -> ProxyOptimizer:
-        if index not in self._proxy_optimizer_by_index:
-            raise ConfigError(f"worker {self._context.rank} referred to optimizer {index}, which does not exist")
-        return self._proxy_optimizer_by_index[index]
 
     def _get_store(self, index: int) -> ProxyStore:
         if not 0 <= index < len(self._stores):
@@ -522,8 +324,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         parameters_sent = {}
         unshared = []
         server_waits = {}
-        ended = [index for index, each in self._proxy_optimizer_by_index.items() if each.period.has_ended_in_call]
-        for index, dist_optimizer in self._proxy_optimizer_by_index.items():
+        ended = [index for index, each in self._optimizers.by_index.items() if each.period.has_ended_in_call]
+        for index, dist_optimizer in self._optimizers.by_index.items():
             period = dist_optimizer.period
             period.has_ended_in_call = False
             has_loaded = call.is_call_to(RpcMethods.load_checkpoint) and getattr(call, "parameters", False)
@@ -569,7 +371,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         is_batch_call = runtime.components.batch_gradients is not None and call.is_call_to(
             RpcMethods.claim_batch, RpcMethods.store_batch_gradient, RpcMethods.end_loop
         )
-        buffers = self.model_buffers.send_averaged_buffers_if_due(
+        buffers = self._model_buffers.send_averaged_buffers_if_due(
             self._runtime.components.progress.num_finished_epochs,
             force=has_just_joined or is_averaged_again or is_batch_call,
         )
@@ -578,11 +380,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             for loader in range(epoch_tracker.loaders.num_wrapped)
         }
         stepped = (
-            self._proxy_optimizer_by_index.get(getattr(call, "dist_optimizer", -1))
+            self._optimizers.by_index.get(getattr(call, "dist_optimizer", -1))
             if call.is_call_to(RpcMethods.step_optimizer)
             else None
         )
-        routes = {index: each.route for index, each in self._proxy_optimizer_by_index.items()}
+        routes = {index: each.route for index, each in self._optimizers.by_index.items()}
         new_groups = {index: members for index, route in routes.items() if (members := route.take_new_group())}
         return remote_messages.RemoteStatus(
             finished=runtime.finished,
@@ -605,7 +407,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             sent_step_by_optimizer={
                 index: step
                 for index in (*parameters_sent, *updated)
-                if (step := self._proxy_optimizer_by_index[index].sender.confirm_sent_step()) is not None
+                if (step := self._optimizers.by_index[index].sender.confirm_sent_step()) is not None
             },
             optimizers_leaving_allreduce=unshared,
             shardings=[
@@ -627,13 +429,13 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             },
             server_wait_by_optimizer=server_waits,
             optimizers_sent_compressed=[
-                index for index in updated if self._proxy_optimizer_by_index[index].sender.has_lossy_parameters
+                index for index in updated if self._optimizers.by_index[index].sender.has_lossy_parameters
             ],
             new_group_by_optimizer=new_groups,
             group_settings_by_optimizer={index: routes[index].membership.settings for index in new_groups},
             optimizers_with_ended_period=ended,
             are_steps_ignored=runtime.components.fast_forward.are_steps_ignored,
-            optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],
+            optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._optimizers.by_index)],
             pending_join=epoch_tracker.batches.pending_join,
             is_leaving=epoch_tracker.batches.is_leaving,
             gradient_weights=runtime.gradient_weight_by_rank

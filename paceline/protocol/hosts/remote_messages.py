@@ -304,7 +304,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     # Optimizer -> the step of the parameters that were sent, and of a mirror's state. Only for a standby's worker.
     sent_step_by_optimizer: dict[int, NonNegativeInt] = {}
     group_settings_by_optimizer: dict[int, GroupSettings] = {}  # for each key of ``new_group_by_optimizer``
-    requested_snapshot_step: NonNegativeInt = 0  # see ``LockstepCalls.request_snapshots``
+    requested_snapshot_step: NonNegativeInt = 0  # see ``RankCalls.request_snapshots``
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

@@ -1,10 +1,10 @@
 """The table of remote calls: the methods that a remote worker can call on its proxy on the coordinator's host.
 
 ``proxy.finish()`` on the worker's host calls ``WorkerProxy.finish`` (``hosts/proxy/rpc_server.py``) and returns its
-result. Calls that need no tensors and no conversion go directly to the objects that also serve local workers:
-``LocalRuntime``, and ``EpochTracker`` for calls about the script's loops (``protocol/loop_calls.py``). The message
-types are generated from the signatures, and the decoder refuses arguments of other types. Tensors are sent before the
-call or answer that they belong to.
+result. The calls are grouped by the object that handles them. Calls that need no tensors and no conversion go directly
+to the objects that also serve local workers: ``LocalRuntime``, ``EpochTracker`` (``protocol/loop_calls.py``) and
+``LockstepRuntime`` (``protocol/lockstep.py``). The message types are generated from the signatures, and the decoder
+refuses arguments of other types. Tensors are sent before the call or answer that they belong to.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import msgspec
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
+from paceline.protocol.lockstep import RankCalls, RankNotifications
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
 from paceline.protocol.lr_scaling import OptimizerFamily
 from paceline.protocol.messages import InputsRead, NonNegativeInt, ProcessFailed, ReplicaState
@@ -130,9 +131,7 @@ class RuntimeCalls(RuntimeNotifications, Protocol):
         """After Ctrl-C, waits for the other workers. Returns False if this worker must take another step."""
 
 
-class ProxyNotifications(Protocol):
-    """Calls that a remote worker makes to its proxy on the coordinator's host without waiting for an answer."""
-
+class OptimizerNotifications(Protocol):
     def report_missed_average(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> None:
         """The worker has stopped waiting for this fragment's early average, so the others need not wait either."""
 
@@ -164,49 +163,9 @@ class ProxyNotifications(Protocol):
     def pause_standby(self, dist_optimizer: NonNegativeInt, is_paused: bool) -> None:
         """While another machine is the standby, this worker needs no ``CheckpointMetadata``."""
 
-    def forbid_replay(self) -> None: ...
 
-    def allow_replay(self, loader: NonNegativeInt, num_ahead: NonNegativeInt) -> None: ...
-
-    def save_kept_numbers(self, record: bytes) -> None: ...
-
-    def set_muted(self, is_muted: bool) -> None: ...
-
-    def append_history(self, data: bytes) -> None: ...
-
-    def report_batches(self, samples: NonNegativeInt, epoch: NonNegativeInt) -> None: ...
-
-
-class ProxyCalls(ProxyNotifications, Protocol):
-    """Calls that a remote worker makes to its proxy, the process that acts for it on the coordinator's host."""
-
-    # --- the worker ---
-
-    def register(self, process: RemoteProcessInfo) -> bool:
-        """Registers the worker's process; must be the first call. Returns True if the worker is on the coordinator's
-        host. The proxy has then sent it file descriptors with which it can use the run's shared memory directly."""
-
-    def get_run_config(self, host: str, pid: NonNegativeInt) -> dict[str, Any]:
-        """Returns the run's configuration and directory, the coordinator's CPU and torch version, and the number of
-        batches trained before a resume."""
-
-    def all_reduce_sum(
-        self, call_site: NonNegativeInt, text: str, is_training: bool, integers: bytes, floats: bytes
-    ) -> tuple[bytes, bytes]:
-        """Returns the sums of these int64 and float64 numbers over all workers, for ``run.sum`` and ``run.mean``."""
-
-    def probe_link(self, size_bytes: NonNegativeInt) -> None:
-        """Discards the tensor that the worker has sent before this call, and sends one of ``size_bytes``."""
-
-    def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
-        """Reports that the script has ended. ``has_read_rank``: the script has read its rank. ``has_store``: it has
-        called ``run.store``. ``unwrapped_warnings``: warnings about modules whose updates this worker has not shared
-        with the others."""
-
-    def report_exception(self, failure: ProcessFailed) -> None:
-        """The script has ended with this exception."""
-
-    # --- optimizers: ``dist_optimizer`` is the index of the optimizer ---
+class OptimizerCalls(OptimizerNotifications, Protocol):
+    """Remote calls that are handled by ``ProxyOptimizerHandler``. ``dist_optimizer`` is the index of the optimizer."""
 
     def wrap_optimizer(self, description: OptimizerDescription) -> tuple[NonNegativeInt, NonNegativeInt] | None:
         """Registers an optimizer with the run. If the worker can map the coordinator's shared memory, returns the
@@ -276,106 +235,35 @@ class ProxyCalls(ProxyNotifications, Protocol):
     def is_host_healthy(self, dist_optimizer: NonNegativeInt) -> bool:
         """Returns whether all workers of the caller's host are alive and share one copy of the parameters."""
 
-    # --- other tensors ---
-
-    def broadcast(
-        self, layout: bytes, checksums: list[NonNegativeInt], num_buffers: NonNegativeInt = 0
-    ) -> list[NonNegativeInt]:
-        """Finds the tensors in ``layout`` that differ between workers, broadcasts them from worker 0, and returns their
-        indices. ``checksums``: a checksum of each tensor on the calling worker. The last ``num_buffers`` tensors are
-        buffers of a model."""
-
-    def finish_offload(self) -> None:
-        """Moves the proxy's memory of idle optimizers to the disk, and waits until all workers have moved theirs."""
-
-    def wrap_buffers(self, layout: bytes) -> None:
-        """From now on, averages the buffers in ``layout`` over all workers at the end of every epoch. The worker sends
-        their values before this call."""
-
-    def wrap_store(self, description: OptimizerDescription) -> NonNegativeInt:
-        """Creates a ``run.store`` for the parameters of the optimizer in ``description``. Returns the store's index."""
-
-    def push_store(self, store: NonNegativeInt, pushed: dict[NonNegativeInt, NonNegativeInt], settings: bytes) -> None:
-        """Applies gradients to a ``run.store``. ``pushed``: tensor -> its number of sparse dimensions, 0 for a dense
-        gradient. ``settings``: changed hyper-parameters."""
-
-    def pull_store(self, store: NonNegativeInt, tensor: NonNegativeInt) -> None:
-        """Sends the worker the latest value of this tensor."""
-
-    def wait_for_store(self, store: NonNegativeInt) -> None:
-        """Waits until the worker's last gradients are applied to the store."""
-
-    # --- embedding tables that servers hold: see ``EmbeddingCalls`` (``core/worker/embedding_runtime.py``) ---
-
-    def set_if_absent(self, name: str, value: bytes) -> bytes: ...
-
-    def register_embedding_optimizer(self, index: NonNegativeInt) -> NonNegativeInt: ...
-
-    def report_servers(self, payload: bytes) -> None: ...
-
-    # --- the script's variables: see ``VariableSnapshotCalls`` (``core/restart/stored_variables.py``). A snapshot is
-    # sent as a tensor before the call or its answer ---
-
-    def save_variables(self, loader: NonNegativeInt) -> None: ...
-
-    def load_variables(self, rank: NonNegativeInt) -> None: ...
-
-    def current_epoch(self, loader: NonNegativeInt) -> NonNegativeInt: ...
-
-    def load_kept_numbers(self) -> bytes | None: ...
-
-    def num_missed_batches(self) -> NonNegativeInt | None: ...
-
-    def load_finished_epoch_snapshot(self) -> None: ...
-
-    def wait_for_peer_snapshot(self, loader: NonNegativeInt) -> NonNegativeInt | None: ...
-
-    # --- scripts written for torchrun: see ``LockstepCalls`` (``core/worker/lockstep_runtime.py``). Data is sent as
-    # tensors before the call or its answer ---
-
-    def all_gather(self, call_id: NonNegativeInt) -> None: ...
-
-    def share_secrets(self, index: NonNegativeInt, data: bytes) -> bytes: ...
-
-    def run_chunk_round(
-        self, number: NonNegativeInt, chunk: GradientRange | None, previous: GradientRange | None
-    ) -> None:
-        """Takes ``chunk``, and sends the sum of ``previous`` (``core/worker/chunked_allreduce.py``)."""
-
-    def send_chunk_sum(self, chunk: GradientRange) -> None: ...
-
-    def last_chunked_call_id(self) -> NonNegativeInt: ...
-
-    def save_history(self, is_appended: bool) -> None: ...
-
-    def request_snapshots(self, step: NonNegativeInt) -> None: ...
-
-    def answer_snapshot_request(self, step: NonNegativeInt) -> None: ...
-
-    def wait_for_snapshot(self, rank: NonNegativeInt, step: NonNegativeInt) -> None: ...
-
-    def count_pushed_steps(self, index: NonNegativeInt) -> NonNegativeInt: ...
-
-    def count_checkpoint_steps(self) -> list[NonNegativeInt] | None: ...
-
-    def join_after_replay(self, has_stepped: bool) -> None: ...
+    def may_fragment_arrive(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> bool:
+        """Returns False if the worker must stop waiting for the early average of a fragment (``--pace overlap``)."""
 
     def save_before_local_step(self, dist_optimizer: NonNegativeInt) -> None:
         """Saves a due checkpoint of a script without a wrapped loader. The step's own report would come too late."""
 
-    def may_fragment_arrive(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> bool:
-        """Returns False if the worker must stop waiting for the early average of a fragment (``--pace overlap``)."""
+    def finish_offload(self) -> None:
+        """Moves the proxy's memory of idle optimizers to the disk, and waits until all workers have moved theirs."""
 
-    def save_checkpoint_if_due(self) -> None: ...
-
-    def pull_exact_parameters(self) -> None: ...
+    def count_pushed_steps(self, index: NonNegativeInt) -> NonNegativeInt: ...
 
     def average_local_steps(self, settings: dict[NonNegativeInt, bytes]) -> None: ...
 
     def stop_between_iterations(self, settings: dict[NonNegativeInt, bytes]) -> None:
         """Follows ``agree_to_stop``: sends the local steps, saves a checkpoint, and interrupts the script."""
 
-    # --- epochs: ``loader`` is the index of the loader ---
+
+class EpochNotifications(Protocol):
+    def forbid_replay(self) -> None: ...
+
+    def allow_replay(self, loader: NonNegativeInt, num_ahead: NonNegativeInt) -> None: ...
+
+    def save_kept_numbers(self, record: bytes) -> None: ...
+
+    def set_muted(self, is_muted: bool) -> None: ...
+
+
+class EpochCalls(EpochNotifications, Protocol):
+    """Remote calls that are handled by ``ProxyEpochHandler``. ``loader`` is the index of the loader."""
 
     def wrap_loader(self, fingerprint: int, batch_size: NonNegativeInt, num_shards: NonNegativeInt) -> NonNegativeInt:
         """Registers a loader and returns its number. ``fingerprint``: a hash of its data. ``batch_size``: 0 if unknown.
@@ -406,12 +294,111 @@ class ProxyCalls(ProxyNotifications, Protocol):
         """Called when the script begins the oldest batch assigned to this worker. Returns whether the batch is still
         assigned to the worker."""
 
+    # --- the script's variables: see ``VariableSnapshotCalls`` (``core/restart/stored_variables.py``). A snapshot is
+    # sent as a tensor before the call or its answer ---
 
-class Notifications(LoopNotifications, RuntimeNotifications, ProxyNotifications, Protocol):
+    def save_variables(self, loader: NonNegativeInt) -> None: ...
+
+    def load_variables(self, rank: NonNegativeInt) -> None: ...
+
+    def current_epoch(self, loader: NonNegativeInt) -> NonNegativeInt: ...
+
+    def load_kept_numbers(self) -> bytes | None: ...
+
+    def num_missed_batches(self) -> NonNegativeInt | None: ...
+
+    def load_finished_epoch_snapshot(self) -> None: ...
+
+    def wait_for_peer_snapshot(self, loader: NonNegativeInt) -> NonNegativeInt | None: ...
+
+
+class ProxyCalls(Protocol):
+    """Remote calls that are handled by ``WorkerProxy`` itself."""
+
+    # --- the worker ---
+
+    def register(self, process: RemoteProcessInfo) -> bool:
+        """Registers the worker's process; must be the first call. Returns True if the worker is on the coordinator's
+        host. The proxy has then sent it file descriptors with which it can use the run's shared memory directly."""
+
+    def get_run_config(self, host: str, pid: NonNegativeInt) -> dict[str, Any]:
+        """Returns the run's configuration and directory, the coordinator's CPU and torch version, and the number of
+        batches trained before a resume."""
+
+    def all_reduce_sum(
+        self, call_site: NonNegativeInt, text: str, is_training: bool, integers: bytes, floats: bytes
+    ) -> tuple[bytes, bytes]:
+        """Returns the sums of these int64 and float64 numbers over all workers, for ``run.sum`` and ``run.mean``."""
+
+    def probe_link(self, size_bytes: NonNegativeInt) -> None:
+        """Discards the tensor that the worker has sent before this call, and sends one of ``size_bytes``."""
+
+    def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
+        """Reports that the script has ended. ``has_read_rank``: the script has read its rank. ``has_store``: it has
+        called ``run.store``. ``unwrapped_warnings``: warnings about modules whose updates this worker has not shared
+        with the others."""
+
+    def report_exception(self, failure: ProcessFailed) -> None:
+        """The script has ended with this exception."""
+
+    # --- buffers and stores ---
+
+    def broadcast(
+        self, layout: bytes, checksums: list[NonNegativeInt], num_buffers: NonNegativeInt = 0
+    ) -> list[NonNegativeInt]:
+        """Finds the tensors in ``layout`` that differ between workers, broadcasts them from worker 0, and returns their
+        indices. ``checksums``: a checksum of each tensor on the calling worker. The last ``num_buffers`` tensors are
+        buffers of a model."""
+
+    def wrap_buffers(self, layout: bytes) -> None:
+        """From now on, averages the buffers in ``layout`` over all workers at the end of every epoch. The worker sends
+        their values before this call."""
+
+    def wrap_store(self, description: OptimizerDescription) -> NonNegativeInt:
+        """Creates a ``run.store`` for the parameters of the optimizer in ``description``. Returns the store's index."""
+
+    def push_store(self, store: NonNegativeInt, pushed: dict[NonNegativeInt, NonNegativeInt], settings: bytes) -> None:
+        """Applies gradients to a ``run.store``. ``pushed``: tensor -> its number of sparse dimensions, 0 for a dense
+        gradient. ``settings``: changed hyper-parameters."""
+
+    def pull_store(self, store: NonNegativeInt, tensor: NonNegativeInt) -> None:
+        """Sends the worker the latest value of this tensor."""
+
+    def wait_for_store(self, store: NonNegativeInt) -> None:
+        """Waits until the worker's last gradients are applied to the store."""
+
+    # --- embedding tables that servers hold: see ``EmbeddingCalls`` (``core/worker/embedding_runtime.py``) ---
+
+    def set_if_absent(self, name: str, value: bytes) -> bytes: ...
+
+    def register_embedding_optimizer(self, index: NonNegativeInt) -> NonNegativeInt: ...
+
+    def report_servers(self, payload: bytes) -> None: ...
+
+    # --- scripts written for torchrun: see ``LockstepCalls`` (``core/worker/lockstep_runtime.py``). Data is sent as
+    # tensors before the call or its answer ---
+
+    def all_gather(self, call_id: NonNegativeInt) -> None: ...
+
+    def run_chunk_round(
+        self, number: NonNegativeInt, chunk: GradientRange | None, previous: GradientRange | None
+    ) -> None:
+        """Takes ``chunk``, and sends the sum of ``previous`` (``core/worker/chunked_allreduce.py``)."""
+
+    def send_chunk_sum(self, chunk: GradientRange) -> None: ...
+
+    def last_chunked_call_id(self) -> NonNegativeInt: ...
+
+    def save_history(self, is_appended: bool) -> None: ...
+
+
+class Notifications(
+    LoopNotifications, RuntimeNotifications, RankNotifications, OptimizerNotifications, EpochNotifications, Protocol
+):
     """Calls without an answer. They are sent together with the next call that has an answer, and run before it."""
 
 
-class RpcMethods(LoopCalls, RuntimeCalls, ProxyCalls, Notifications, Protocol):
+class RpcMethods(LoopCalls, RuntimeCalls, RankCalls, OptimizerCalls, EpochCalls, ProxyCalls, Notifications, Protocol):
     """All calls that a remote worker can make to its proxy. A call with an answer blocks until the answer arrives."""
 
 
@@ -435,7 +422,7 @@ class RpcCall(msgspec.Struct, frozen=True, array_like=True, tag_field="call"):
         """True if this message calls a method of ``protocol``, a protocol class such as ``RuntimeCalls``."""
         return hasattr(protocol, type(self).__name__)
 
-    def dispatch(self, handler: ProxyCalls | RuntimeCalls | LoopCalls) -> Any:
+    def dispatch(self, handler: LoopCalls | RuntimeCalls | RankCalls | OptimizerCalls | EpochCalls | ProxyCalls) -> Any:
         return getattr(handler, type(self).__name__)(*msgspec.structs.astuple(self))
 
 
