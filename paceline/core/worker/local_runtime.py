@@ -11,13 +11,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
-from zlib import crc32
 
 import torch
-from msgspec import structs
 from torch import optim
 
-from paceline.core.advice.nonfinite_loss_check import NonfiniteLossCheck
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.advice.weight_load_check import WeightLoadCheck
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
@@ -53,7 +50,6 @@ from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.steps import determinism_errors, primary_optimizer
 from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.collectives import Collectives, FetchRemoteValuesCallback
-from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX
 from paceline.core.steps.termination import FinalWeightsWriter, WorkerExit
 from paceline.core.worker.embedding_runtime import EmbeddingRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
@@ -61,6 +57,7 @@ from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
 from paceline.core.worker.shared_fragments import SharedMemoryFragments
 from paceline.core.worker.stop_barrier import StopBarrier
+from paceline.core.worker.worker_reporter import WorkerReporter
 from paceline.errors import UnshareableStateError
 from paceline.events import ON_DEVICE
 from paceline.paces import Async
@@ -73,7 +70,8 @@ class LocalRuntime:
     """A worker's connection to the run through shared memory. Not thread-safe.
 
     It implements the protocol ``WorkerRuntime`` (``runtime.py``), which documents the methods. ``steps`` takes the
-    optimizer steps, ``epoch_tracker`` follows the loops over loaders, and ``components`` holds what both use.
+    optimizer steps, ``epoch_tracker`` follows the loops over loaders, and a ``WorkerReporter`` sends reports to the
+    launcher. ``components`` holds what they all use.
     """
 
     is_closed = False
@@ -118,7 +116,6 @@ class LocalRuntime:
         self._run_state.on_wakeup = self._membership.recover_and_serve_peers
         # Warns of objects that were not wrapped; None if the script runs in another process.
         self.unwrapped_check: UnwrappedCheck | None = None
-        self._epoch_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=3)
         self._weight_load_check = WeightLoadCheck(context)
         # Callback that saves the trained weights when the last worker ends. It gets {id(parameter): newest value}.
         self.save_final_weights: Callable[[dict[int, torch.Tensor]], None] | None = None
@@ -139,6 +136,16 @@ class LocalRuntime:
         self.store_batch_gradient = self.steps.store_batch_gradient
         self.set_clip_coef = self.steps.set_clip_coef
         self.release_batch_claim = self.steps.release_batch_claim
+        reporter = WorkerReporter(
+            self.components, self.epoch_tracker, self._epoch_barrier, self.steps.nonfinite_loss_check
+        )
+        self.log = reporter.log
+        self.flush_metrics = reporter.flush_metrics
+        self.show_notice = reporter.show_notice
+        self.report_gradient_fingerprint = reporter.report_gradient_fingerprint
+        self.report_row_order_hashes = reporter.report_row_order_hashes
+        self.report_inputs = reporter.report_inputs
+        self.report_replica_state = reporter.report_replica_state
 
     @property
     def step_number(self) -> int:
@@ -484,70 +491,11 @@ class LocalRuntime:
             self._weight_load_check.report_loaded_weights_hash(dist_optimizer)
         dist_optimizer.load_broadcaster.broadcast_or_queue_load(is_optimizer_state=is_optimizer_state)
 
-    # --- reports ---
+    # --- the script's batches and unwrapped objects ---
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
         self.epoch_tracker.finish_loops_left_by_break()
         self.components.progress.sample_counter.discount_zeroed_samples(index, current_batch=current_batch)
-
-    def log(self, loss: float | None, values: dict[str, float]) -> None:
-        progress = self.components.progress
-        if self._fast_forward.are_steps_ignored or not self.has_joined:
-            return
-        self.epoch_tracker.finish_loops_left_by_break()
-        if self.epoch_tracker.is_between_epochs and not progress.step_metrics.stepped:
-            progress.log_after_epoch(loss, values if self.rank == 0 else {})
-            if loss is not None:
-                self._epoch_nonfinite_loss_check.record_loss(loss, self.step_number, progress.epoch)
-            return
-        if (self.finished and not progress.step_metrics.stepped) or (
-            progress.has_stepped_on_batch and progress.batch_dropped
-        ):
-            return
-        step = progress.step_metrics.step if progress.step_metrics.stepped else progress.step_number
-        if loss is not None:
-            progress.log_loss(loss)
-            self.steps.nonfinite_loss_check.record_loss(
-                loss, step + (not progress.step_metrics.stepped), progress.epoch
-            )
-        if values and (self.rank == 0 or next(iter(values)).startswith(GRAD_NORM_METRIC_PREFIX)):
-            self.context.channel.send(messages.ValuesLogged(step, values))
-
-    def show_notice(self, text: str, kind: str = "alarm") -> None:
-        self.context.channel.send(messages.UserNotice(text, kind))
-
-    def report_gradient_fingerprint(self, fingerprint: int) -> None:
-        if not self._run_state.num_deaths[self.rank]:
-            self.context.channel.send(
-                messages.GradientFingerprint(fingerprint, self.components.progress.num_batches_read > 0)
-            )
-
-    def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
-        self.context.channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
-
-    def report_inputs(self, inputs: messages.InputsRead) -> None:
-        self.context.channel.send(inputs)
-
-    def report_replica_state(self, state: messages.ReplicaState) -> None:
-        with self.context.lock:  # waits for a load that another worker is writing
-            versions = [each.exact_version for each in self.dist_optimizers]
-        values = {kind: each for kind, each in state.values_by_kind.items() if all(versions) or "weights" not in kind}
-        if state.loader is not None and state.loader < self.epoch_tracker.loaders.num_wrapped:
-            record = self.epoch_tracker.loaders[state.loader]
-            state = structs.replace(
-                state,
-                num_samples=self.components.progress.num_samples - record.samples_at_epoch_start,
-                # A script that reads ahead has not yet counted all samples of the epoch.
-                num_planned_samples=None if any(self._run_state.loader_keeps_shards) else state.num_planned_samples,
-                num_workers=self._epoch_barrier.count_workers_of_last_epoch(state.loader),
-            )
-            if self.job.pace.is_synchronous:
-                values["step counts"] = {"run.step": str(self.step_number)} | {
-                    f"the count of optimizer {index}": str(each.step)
-                    for index, each in enumerate(self.dist_optimizers[: messages.MAX_REPLICA_VALUES - 1])
-                }
-        version = str(crc32(repr(versions).encode()))
-        self.context.channel.send(structs.replace(state, values_by_kind=values, weights_version=version))
 
     def request_equal_batches(self) -> None:
         if self.epoch_tracker.batches.batch_balancer is not None:
@@ -644,10 +592,6 @@ class LocalRuntime:
         self.components.termination.final_weights_writer = weights
         if self.finished:
             weights.snapshot_buffers()
-
-    def flush_metrics(self) -> None:
-        self.components.progress.queue_step_metrics()
-        self.components.progress.send_metrics()
 
     def finish(self) -> None:
         if self._fast_forward.is_before_checkpoint and not (self.finished or self._run_state.is_interrupted):

@@ -25,7 +25,8 @@ from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.core.worker.lockstep_runtime import LockstepCalls
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.protocol.batch_claims import BatchClaim
-from paceline.protocol.messages import InputsRead, ReplicaState
+from paceline.protocol.messages import InputsRead
+from paceline.protocol.runtime_notifications import RuntimeNotifications
 
 
 class SharedTensors(Protocol):
@@ -41,7 +42,7 @@ class SharedTensors(Protocol):
         """Waits until this worker's last gradients are applied."""
 
 
-class WorkerRuntime(RunConnection, Protocol):
+class WorkerRuntime(RunConnection, RuntimeNotifications, Protocol):
     """A worker's connection to the run: all calls that involve other workers or the launcher.
 
     An ``index`` argument is an optimizer's position in ``dist_optimizers``, the list of wrapped optimizers.
@@ -73,9 +74,6 @@ class WorkerRuntime(RunConnection, Protocol):
         """Rank -> how much that worker's gradient counted in the last average."""
 
     # --- collectives: all workers make these calls in the same order ---
-
-    def propose_offload(self, indices: list[int]) -> None:
-        """Names the idle optimizers before ``register_optimizer``, in which their shared memory moves to the disk."""
 
     def finish_offload(self) -> None:
         """After ``register_optimizer``, moves the private memory of the optimizers that worker 0 has named."""
@@ -151,12 +149,6 @@ class WorkerRuntime(RunConnection, Protocol):
         Blocks until there is such a batch. Returns None once the step has the gradients of all its batches.
         """
 
-    def set_clip_coef(self, clip_coef: float) -> None:
-        """Records that the script has clipped the step's gradient by this factor."""
-
-    def release_batch_claim(self) -> None:
-        """Gives back the batch that this worker has claimed, because the script does not train on it."""
-
     # --- what the script loads ---
 
     def before_load(self, index: int) -> None:
@@ -170,33 +162,16 @@ class WorkerRuntime(RunConnection, Protocol):
 
     # --- reports ---
 
-    def log(self, loss: float | None, values: dict[str, float]) -> None:
-        """Records the current batch's loss and other metrics. Between two epochs, they count for the finished epoch."""
-
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
         """Records a ``zero_grad`` without a step. ``current_batch``: it has also cleared the current batch's
         gradient."""
 
-    def report_gradient_fingerprint(self, fingerprint: int) -> None:
-        """Reports a hash of this worker's first gradients. The launcher warns if two workers report the same hash."""
-
-    def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
-        """Reports hashes of a column of the data. The launcher warns if two workers differ only in the
-        ``order_hash``."""
-
     def report_inputs(self, inputs: InputsRead) -> None:
         """Sends the launcher what the script has read. Does not wait for other workers."""
-
-    def report_replica_state(self, state: ReplicaState) -> None:
-        """Adds the run's counts to ``state``, and sends it to the launcher, which compares the workers' reports. Does
-        not wait for other workers."""
 
     @property
     def step_after_join(self) -> int:
         """At ``sync``, the step after which all workers compare their replicas: the newest worker's second step."""
-
-    def request_equal_batches(self) -> None:
-        """Keeps ``--pace auto`` from turning ``--balance`` on. If that is set, warns that the model has batch norm."""
 
     def warn_of_unwrapped_objects(self) -> None:
         """Before each batch, warns about any models, optimizers and loaders that are known to be unwrapped."""

@@ -84,8 +84,6 @@ class IsolatedRuntime(LocalRuntime):
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> NoReturn:
         _exit_on_collective()
 
-    def log(self, loss: float | None, values: dict[str, float]) -> None: ...
-
     def on_zero_grad(self, index: int, current_batch: bool) -> None: ...
 
     def broadcast_loaded_optim_state(self, index: int) -> None: ...
@@ -148,6 +146,7 @@ class ForkGradientRecorder:
         seed_all(0)
         worker.__class__ = IsolatedWorker
         runtime.__class__ = IsolatedRuntime
+        vars(runtime)["log"] = _do_nothing  # an instance attribute, which the class cannot override
         vars(worker)["gradient_recorder"] = self
         for (
             store

@@ -22,7 +22,8 @@ from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
 from paceline.protocol.lockstep import RankCalls, RankNotifications
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
 from paceline.protocol.lr_scaling import OptimizerFamily
-from paceline.protocol.messages import InputsRead, NonNegativeInt, ProcessFailed, ReplicaState
+from paceline.protocol.messages import InputsRead, NonNegativeInt, ProcessFailed
+from paceline.protocol.runtime_notifications import RuntimeNotifications
 from paceline.protocol.schedule import SchedulerCount
 
 # --- arguments ---
@@ -86,31 +87,6 @@ class PushedGradientsInfo(msgspec.Struct, frozen=True, array_like=True):
 
 
 # --- the calls ---
-
-
-class RuntimeNotifications(Protocol):
-    """Calls by which a remote worker reports to the coordinator's host without waiting for an answer. ``WorkerRuntime``
-    (``core/worker/runtime.py``) documents each method."""
-
-    def log(self, loss: float | None, values: dict[str, float]) -> None: ...
-
-    def show_notice(self, text: str, kind: str = "alarm") -> None: ...
-
-    def propose_offload(self, indices: list[NonNegativeInt]) -> None: ...
-
-    def report_gradient_fingerprint(self, fingerprint: NonNegativeInt) -> None: ...
-
-    def report_row_order_hashes(
-        self, column: str, row_set_hash: NonNegativeInt, order_hash: NonNegativeInt
-    ) -> None: ...
-
-    def request_equal_batches(self) -> None: ...
-
-    def report_replica_state(self, state: ReplicaState) -> None: ...
-
-    def set_clip_coef(self, clip_coef: float) -> None: ...
-
-    def release_batch_claim(self) -> None: ...
 
 
 class RuntimeCalls(RuntimeNotifications, Protocol):
