@@ -250,7 +250,8 @@ class ScriptStateRestorer:
             if path is None or self._run_state.requested_checkpoint_step:
                 return None
             checkpoint = ResumeCheckpoint(path, self._context.job.pace)
-            steps = [exchange["number"] for exchange in checkpoint.training_state["exchanges"]]
+            pushes_per_step = self._progress.pushes_per_step
+            steps = [exchange["number"] * pushes_per_step for exchange in checkpoint.training_state["exchanges"]]
             if not allows_later_steps and steps != [dist_optimizer.step for dist_optimizer in self._dist_optimizers]:
                 return None
         if (state := checkpoint.worker_state(self._rank, self._dist_optimizers)) is None:
