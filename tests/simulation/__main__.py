@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable
 
 from tests.simulation.batches import BATCHES, BatchWorld
-from tests.simulation.plans import GROUPS, OVERLAP, WORLDS
+from tests.simulation.plans import GROUPS, OVERLAP, SCHEDULERS, WORLDS
 from tests.simulation.world import World
 
 
@@ -48,16 +48,18 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation")
     parser.add_argument("schedules", type=int)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--world", choices=(*WORLDS, GROUPS, OVERLAP, BATCHES))
+    parser.add_argument("--world", choices=(*WORLDS, GROUPS, OVERLAP, BATCHES, SCHEDULERS))
     parser.add_argument("--trace", action="store_true")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--keep-going", action="store_true")
     args = parser.parse_args()
     worlds = [args.world] if args.world else [*WORLDS, GROUPS, OVERLAP, BATCHES] if args.schedules > 1 else list(WORLDS)
+    if len(worlds) > len(WORLDS):  # a ninth, since these schedules are longer
+        worlds = [SCHEDULERS if index % 9 == 8 else world for index, world in enumerate(worlds * 9)]
     seeds = range(args.seed, args.seed + args.schedules)
     if args.trace:
         for seed in seeds:
-            for world in worlds:
+            for world in dict.fromkeys(worlds):
                 schedule(world, seed, print).run()
         return 0
     begun = time.monotonic()

@@ -26,7 +26,7 @@ class SimulatedFragmentBuffers:
     def _ignore(self, *_, **__):
         return {}
 
-    apply_average = store_unsent_change = add_unsent_change = clear = state_dict = _ignore
+    apply_average = store_unsent_change = add_unsent_change = clear = state_dict = load_state_dict = _ignore
 
 
 class WatchedFragments(SharedMemoryFragments):

@@ -13,6 +13,7 @@ SMALL_RING = 4  # a loader that draws three ahead fills it with the batch in han
 WORLDS = ("rounds", "log")
 OVERLAP = "overlap"  # rounds whose fragments are averaged early
 GROUPS = "groups"  # rounds whose gradients stay on devices
+SCHEDULERS = "schedulers"  # any of these, with a learning-rate scheduler and whole checkpoints
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,13 @@ class Plan:
     steps_at_last_batch: bool = False  # of an epoch, however few batches the gradient has
     # If set, each of ``worker_scalings`` adds (True) or removes one rank instead, as ``paceline scale --hosts`` does.
     rank_changes: tuple[tuple[int, bool], ...] = ()
+    # Only in the world ``SCHEDULERS``:
+    has_learning_rate: bool = False  # the scheduler sets a rate, and checkpoints have each worker's state
+    batch_limit: int = 0  # if set, the script trains on so many batches of each worker, and then leaves by ``break``
+    breaks_before_step: bool = False  # in the batch after these, instead of in the last of them
+    rising_steps: int = 0  # a warm-up within the schedule: the rate rises for so many steps before it falls
+    warm_up_steps: int = 0  # if set, the rate rises for ever, and the script stops calling the scheduler at its peak
+    counts_warm_up_calls: bool = False  # the script stops by its own count, instead of the scheduler's
 
     @property
     def initial_length(self) -> int:
@@ -73,8 +81,29 @@ class Plan:
     @property
     def steps_per_epoch(self) -> int:
         """The steps in ``len(loader)`` batches of the initial workers, by which a script sizes its schedule."""
-        steps, rest = divmod(self.initial_length, self.scripts[0].accumulate[0])
+        steps, rest = divmod(self.batch_limit or self.initial_length, self.interval)
         return steps + (self.steps_at_last_batch and rest > 0)
+
+    @property
+    def interval(self) -> int:
+        """The batches for each step, in a plan with a scheduler."""
+        return self.scripts[0].accumulate[0]
+
+    @property
+    def is_in_lockstep(self) -> bool:
+        """True if the same workers step together on static shards, from the first batch to the last."""
+        has_same_workers = self.kill_every is None and not self.worker_scalings and self.resume_workers == self.workers
+        # A resumed script counts an epoch's batches from 0, which moves its ``break`` and its remainder.
+        loses_index = self.checkpoint_every is not None and (self.batch_limit > 0 or self.steps_at_last_batch)
+        return self.pace.is_synchronous and not self.leased and has_same_workers and not loses_index
+
+    def rate_at(self, count: int) -> float:
+        """Returns the script's learning rate after ``count`` steps of its scheduler."""
+        if self.warm_up_steps:
+            return (count + 1) / (self.warm_up_steps + 1)
+        if count < self.rising_steps:
+            return (count + 1) / self.rising_steps
+        return 1 - count / (self.steps_per_epoch * len(self.batches))
 
     def script(self, rank: int) -> Script:
         return self.scripts[rank % len(self.scripts)]
@@ -88,7 +117,9 @@ class Plan:
     def trains_on_all(self) -> bool:
         """Does every script read all that it is given, and take a step in its first epoch, so that all know what it is?
         What it reads behind the last step of an epoch is part of the next epoch's first."""
-        return all(self._trains_on_all(rank, script) for rank, script in enumerate(self.scripts))
+        return not self.batch_limit and all(
+            self._trains_on_all(rank, script) for rank, script in enumerate(self.scripts)
+        )
 
     def _trains_on_all(self, rank: int, script: Script) -> bool:
         whole = script.ends_in is None and not any(after is not None for after in script.breaks_after)
@@ -105,6 +136,9 @@ class Plan:
 def draw(random_: random.Random, world: str, more: random.Random, rare: random.Random) -> Plan:
     """A plan; most of them kill, and few do everything at once. What ``more`` draws changes nothing else, nor what
     ``rare`` does."""
+    if world == SCHEDULERS:
+        plan = draw(random_, rare.choice((*WORLDS, *WORLDS, "rounds", GROUPS, OVERLAP)), more, rare)
+        return _with_learning_rate(plan, rare)
     workers, passes = random_.randint(1, 4), random_.randint(1, 3)
     if world != "log":
         pace: Pace = random_.choice((Sync(), Sync(), Sync(), Local(2)))
@@ -211,6 +245,70 @@ def _with_scheduler(plan: Plan, rare: random.Random) -> Plan:
         evaluates=(plan.evaluates * epochs)[:epochs],
         loads=(False,) * epochs,
     )
+
+
+def _with_learning_rate(plan: Plan, rare: random.Random) -> Plan:
+    """Keeps the plan's job, kills and joins. Draws a script with a scheduler, and for two thirds a resume."""
+    epochs = 3
+    has_resume = rare.random() < 2 / 3
+    resume_workers = plan.workers
+    if has_resume and rare.random() < 0.4:
+        resume_workers = rare.randint(plan.pace.count if isinstance(plan.pace, Quorum) else 1, 4)
+    interval = 1 if plan.leased and plan.pace.quorum else rare.choice((1, 1, 1, 2, 2, 3))  # see ``_with_scheduler``
+    most_workers = max(plan.places if interval > 1 else plan.workers, resume_workers)
+    count = rare.randint(max(2 * interval, 3) * most_workers, max(3 * interval, 5) * most_workers)
+    whole = Script((None,) * epochs, (False,) * epochs, (interval,) * epochs, ends_in=None, ahead=0)
+    plan = replace(
+        plan,
+        has_scheduler=True,
+        has_learning_rate=True,
+        batches=(count,) * epochs,
+        reducers=(tuple(range(count)),) * epochs,
+        scripts=tuple(replace(whole, ahead=script.ahead) for script in plan.scripts),
+        steps_at_last_batch=interval > 1 and (bool(plan.worker_scalings) or rare.random() < 0.5),
+        evaluates=(plan.evaluates * epochs)[:epochs],
+        loads=(False,) * epochs,
+        # A worker that evaluates alone misses steps, and the oracle could not tell its count at each batch.
+        evaluates_every=None,
+        evaluators=max(plan.places, resume_workers),
+        says_eval=True,
+        ring=RING_SIZE,
+        streamed=False,
+        resume_workers=resume_workers,
+        stops_after=0,
+        kill_every=plan.kill_every and plan.kill_every * rare.choice((1, 5)),  # also in later epochs
+    )
+    if rare.random() < 0.35:
+        most_steps = plan.initial_length // interval
+        # Often, some shards end just before the limit.
+        steps = rare.choice((rare.randint(2, most_steps), count // plan.workers // interval))
+        # The script sizes its schedule by the limit, so other workers would not resize it.
+        plan = replace(
+            plan, batch_limit=steps * interval, breaks_before_step=rare.random() < 0.5, resume_workers=plan.workers
+        )
+    steps = rare.randint(3, 2 * plan.steps_per_epoch)
+    if rare.random() < 0.2:
+        # Without snapshots of the script's variables, a replacement's count of calls may lack its last step.
+        plan = replace(plan, warm_up_steps=steps, counts_warm_up_calls=rare.random() < 0.5, kill_every=None)
+    elif plan.resume_workers == plan.workers and rare.random() < 0.4:
+        plan = replace(plan, rising_steps=steps)
+    plan = replace(plan, checkpoint_every=rare.randint(1, 2 * plan.steps_per_epoch) if has_resume else None)
+    return _without_known_scheduler_failures(plan)
+
+
+def _without_known_scheduler_failures(plan: Plan) -> Plan:
+    if plan.leased and not known.LEASED_LOOPS_BREAK_BEFORE_STEP:
+        plan = replace(plan, breaks_before_step=False)
+    if plan.leased and plan.batch_limit and not known.LEASED_LOOPS_BREAK_AFTER_EARLY_STEP:
+        plan = replace(plan, steps_at_last_batch=False)
+    if plan.batch_limit and isinstance(plan.pace, Async) and not known.ASYNC_PERIODS_END_BY_BREAK:
+        plan = replace(plan, pace=Async())
+    if not plan.is_in_lockstep and not known.WARM_UPS_STOP_BY_LAST_EPOCH:
+        plan = replace(plan, counts_warm_up_calls=True)
+    breaks_after_interval = plan.batch_limit and plan.interval > 1 and not plan.breaks_before_step
+    if breaks_after_interval and not plan.is_in_lockstep and not known.WARM_UPS_STOP_AT_BREAK:
+        plan = replace(plan, warm_up_steps=0)
+    return plan
 
 
 def _with_rare_script_actions(plan: Plan, rare: random.Random) -> Plan:

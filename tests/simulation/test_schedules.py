@@ -9,7 +9,7 @@ import pytest
 from tests.simulation.__main__ import run
 from tests.simulation.batches import BATCHES
 from tests.simulation.mutants import mutants, try_on_schedules
-from tests.simulation.plans import GROUPS, OVERLAP, WORLDS
+from tests.simulation.plans import GROUPS, OVERLAP, SCHEDULERS, WORLDS
 from tests.simulation.world import World
 
 SEEDS = 1200  # ``make simulate`` plays more
@@ -70,6 +70,14 @@ def test_invariants_hold_with_process_groups(first: int) -> None:
 def test_invariants_hold_with_fragments() -> None:
     met = sum((Counter(run(OVERLAP, seed).met) for seed in range(100)), Counter[str]())
     assert min(met[what] for what in ("an early average", "an early average is missed", "a fragment is sent again"))
+
+
+@pytest.mark.slow
+def test_schedulers_follow_run_with_resumes_breaks_and_warm_ups() -> None:
+    simulations = (run(SCHEDULERS, seed) for seed in range(8, 600, 9))  # the first that ``make simulate`` plays
+    met = sum((each.met for each in simulations if each.met["resumed"]), Counter[str]())
+    for what in ("resumed with others", "added", "a scheduler after break", "a warm-up has ended"):
+        assert met[what], what
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial, reduce
 from itertools import compress
 from pathlib import Path
@@ -55,9 +55,11 @@ from paceline.protocol import messages
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.update_log import LogEntry
 from paceline.run.scheduler_patch import patch_scheduler_step
+from tests.simulation.checkpoints import SimulatedCheckpointStore
 from tests.simulation.claims import Batch, Invariants
 from tests.simulation.fragments import SimulatedFragmentBuffers, WatchedFragments
 from tests.simulation.groups import SimulatedDevice, SimulatedGroups
+from tests.simulation.lr_oracle import SchedulerOracle
 from tests.simulation.memory import (
     LOADERS,
     Futexes,
@@ -78,8 +80,16 @@ class SimulatedWorkerProcess:
     sends the launcher a message, ``receive`` waits for its answer."""
 
     def __init__(
-        self, host: Host, plan: Plan, claims: Invariants, rank: int, tell: Callable[[messages.AnyMessage], None]
+        self,
+        host: Host,
+        plan: Plan,
+        claims: Invariants,
+        rank: int,
+        tell: Callable[[messages.AnyMessage], None],
+        store: SimulatedCheckpointStore,
+        oracle: SchedulerOracle,
     ) -> None:
+        self._store, self._oracle = store, oracle
         self._host, self._plan, self._claims, self._rank, self._tell = host, plan, claims, rank, tell
         self.given: set[int] = set()  # the collectives' memory that the launcher has sent
         self.kept: list[messages.ScriptStateSent] = []
@@ -126,10 +136,9 @@ class SimulatedWorkerProcess:
                         *resumed.training_state["loaders"][loader]["ledger"]
                     )
         loaders = [Loader(index, worker, plan, rank, self._claims) for index in range(LOADERS)]
+        make_script = partial(LearningRateScript, self._oracle) if plan.has_learning_rate else SimulatedScript
         try:
-            SimulatedScript(self._plan, self._claims, rank, worker, dist_optimizer, loaders, model).play(
-                plan.script(rank)
-            )
+            make_script(plan, self._claims, rank, worker, dist_optimizer, loaders, model).play(plan.script(rank))
         except WorkerExit:
             self._claims.leave(rank)
             self._claims.met["left when asked to"] += 1
@@ -185,7 +194,10 @@ class SimulatedWorkerProcess:
 
     def _send(self, message: messages.AnyMessage, descriptors: Sequence[int] = ()) -> None:
         if isinstance(message, messages.CheckpointPart):
-            self._claims.saves(message.checkpoint_id)
+            if descriptors:
+                self._store.copy_part_memory(message, descriptors[0])
+            if not descriptors or "state" in msgspec.msgpack.decode(message.layout)[1]:
+                self._claims.saves(message.checkpoint_id)
         # What is sent when some time has passed says nothing here: a schedule must not depend on a clock.
         if not isinstance(message, messages.StepMetrics):
             self._host.scheduler.turn()
@@ -212,10 +224,13 @@ class SimulatedScript:
         self._scheduler: CountingScheduler | None = None
         if plan.has_scheduler:  # as ``len(loader)`` and ``run.wrap``
             worker.script_loops.loaders[TRAIN].is_initial_length_read = True
-            self._scheduler = CountingScheduler(dist_optimizer.optimizer)
+            self._scheduler = self._make_scheduler()
             worker.runtime.script_state.keep_object(self._scheduler)
             patch_scheduler_step(self._scheduler, worker)
         self._num_real_batches = 0
+
+    def _make_scheduler(self) -> CountingScheduler:
+        return CountingScheduler(self._dist_optimizer.optimizer)
 
     def play(self, script: Script) -> None:
         for number in range(len(self._plan.batches)):
@@ -315,6 +330,69 @@ class SimulatedScript:
         self._model.training = True
 
 
+class LearningRateScript(SimulatedScript):
+    """The script of the world ``schedulers``."""
+
+    _scheduler: CountingScheduler
+
+    def __init__(self, oracle: SchedulerOracle, *args: Any) -> None:
+        super().__init__(*args)
+        self._oracle = oracle
+        self._num_steps_after_warm_up = 0
+        self._kept: Any = self._worker.runtime.script_state.keep((), {"num_calls": 0})  # as ``run.keep``
+
+    def _make_scheduler(self) -> CountingScheduler:
+        return RateScheduler(self._dist_optimizer.optimizer, self._plan.rate_at)
+
+    def _train(self, script: Script, number: int) -> bool:
+        plan, runtime, loader = self._plan, self._worker.runtime, self._loaders[TRAIN]
+        seen, interval = 0, script.accumulate[number]
+        with closing(iter(loader)) as batches:
+            for seen, batch in enumerate(batches, 1):
+                if seen > plan.batch_limit > 0:
+                    return True
+                is_real = not (runtime.components.fast_forward.are_steps_ignored or runtime.finished)
+                if is_real:
+                    if seen == 1 and self._num_real_batches > 2 * interval:
+                        self._oracle.before_epoch(self._rank, number, self._scheduler.last_epoch)
+                    self._compute(number, batch)
+                self._parameter.backward(batch)
+                if seen % interval == 0 or (plan.steps_at_last_batch and seen == loader.length()):
+                    self._step()
+                    self._step_scheduler(is_real=is_real)
+                    if plan.evaluates_every and self._steps % plan.evaluates_every == 0:
+                        self._evaluate()
+                else:
+                    self._claims.keeps(self._rank)
+                if seen == plan.batch_limit and not plan.breaks_before_step:
+                    return True
+        if seen > interval and seen % interval:
+            self._claims.epochs_with_remainder.add(number)
+        return False
+
+    def _compute(self, epoch: int, batch: Batch) -> None:
+        self._claims.read(self._rank, batch)
+        self._claims.compute(self._rank)
+        self._num_real_batches += 1
+        count, rate = self._scheduler.last_epoch, self._scheduler.optimizer.param_groups[0]["lr"]
+        self._oracle.before_batch(self._rank, epoch, batch, count, rate)
+        if self._num_steps_after_warm_up > 1:
+            self._oracle.after_warm_up(self._rank, count)
+
+    def _step_scheduler(self, *, is_real: bool) -> None:
+        count = self._kept.num_calls if self._plan.counts_warm_up_calls else self._scheduler.last_epoch
+        if 0 < self._plan.warm_up_steps <= count:
+            self._num_steps_after_warm_up += is_real
+        else:
+            self._scheduler.step()
+            self._kept.num_calls += 1
+
+    def _report_schedule(self, epoch: int) -> None:
+        is_whole = not (self._plan.batch_limit or self._plan.warm_up_steps)
+        if self._num_real_batches >= 3 and is_whole and not self._worker.runtime.finished:
+            self._claims.ends_epoch_at(self._rank, epoch, self._scheduler.last_epoch)
+
+
 class CountingScheduler(LRScheduler):
     """A scheduler that only counts its steps, since the simulated optimizer has no learning rate."""
 
@@ -324,6 +402,22 @@ class CountingScheduler(LRScheduler):
 
     def step(self) -> None:  # type: ignore[override]
         self.last_epoch += 1
+
+
+class RateScheduler(CountingScheduler):
+    """Sets the rate as ``LambdaLR`` does, which accepts only a real optimizer. Its function is not saved either."""
+
+    def __init__(self, optimizer: Any, rate_at: Callable[[int], float]) -> None:
+        super().__init__(optimizer)
+        self.lr_lambdas = [rate_at]
+        optimizer.param_groups.append({"params": [], "lr": rate_at(0), "initial_lr": 1.0})
+
+    def step(self) -> None:  # type: ignore[override]
+        super().step()
+        self.optimizer.param_groups[0]["lr"] = self.lr_lambdas[0](self.last_epoch)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"last_epoch": self.last_epoch}
 
 
 class SchedulersByProcess:
@@ -524,13 +618,6 @@ class SimulatedExchange(DistOptimizer):
         self.replica.wait_for_device()
         self.synchronizer.refresh_parameters()
         self._pull_if_outdated()
-
-    @property
-    def hyperparameters(self) -> Any:
-        return []
-
-    def load_hyperparameters(self, groups: Any) -> None:
-        pass
 
     def local_state(self) -> Any:
         return {}
@@ -819,8 +906,9 @@ def serve(host: Host, claims: Invariants, rank: int, channel: int) -> None:
 
 
 @contextmanager
-def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[None]:
-    """The kernel and the tensors are the simulation's, until the block is left; rings of leases are so long."""
+def simulated_backend(host: Host, claims: Invariants, plan: Plan) -> Iterator[None]:
+    """The kernel and the tensors are the simulation's, until the block is left."""
+    ring = plan.ring
     with (
         # There are no tensors to hash. The claims compare the parameters' versions instead.
         patch.multiple(check_selection, ReplicaCheck=lambda _: Check(), DuplicateGradientCheck=lambda *_: Check()),
@@ -830,7 +918,6 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         patch.object(leftover_barrier, "time", SimpleNamespace(monotonic=lambda: 0.0)),
         patch.object(schedulers, "_live_schedulers", SchedulersByProcess(host)),
         patch.object(state_transfer, "checkpoint_tensors", Snapshots),
-        patch.object(part_sender, "checkpoint_tensors", Snapshots),
         patch.object(worker_checkpointer, "checkpoint_tensors", Snapshots),
         patch.object(lease_table, "RING_SIZE", ring),
         patch.object(lease_table, "_WORDS_PER_WORKER", lease_table._WORDS_PER_WORKER - lease_table.RING_SIZE + ring),
@@ -848,6 +935,8 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         patch.object(exchange_module, "ShardUpdater", partial(RecordingStepper, claims)),
         ExitStack() as stack,
     ):
-        for module in (fast_forward, membership, state_restorer, local_runtime):
-            stack.enter_context(patch.object(module, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)))
+        if not plan.has_learning_rate:
+            stack.enter_context(patch.object(part_sender, "checkpoint_tensors", Snapshots))
+            for module in (fast_forward, membership, state_restorer, local_runtime):
+                stack.enter_context(patch.object(module, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)))
         yield

@@ -34,7 +34,9 @@ from paceline.protocol.effects import (
 )
 from paceline.protocol.sync_steps import EXITED
 from tests.simulation import known, plans
+from tests.simulation.checkpoints import SimulatedCheckpointStore, read_checkpoints_from
 from tests.simulation.claims import Batch, Invariants
+from tests.simulation.lr_oracle import SchedulerOracle
 from tests.simulation.memory import Host, SimulatedLock, SimulatedRunState
 from tests.simulation.scheduler import Scheduler, Task
 from tests.simulation.worker import SimulatedWorkerProcess, job_of, serve, simulated_backend
@@ -69,6 +71,8 @@ class World:
             pushes_a_step = plan.workers if plan.parts and not isinstance(plan.pace, Quorum) else 1
             self.claims = Invariants(self.host, plan, before.counted, number * pushes_a_step, loads)
             self.claims.fallen |= before.claims.fallen_then
+        self.store = SimulatedCheckpointStore(plan.workers)
+        self.oracle = SchedulerOracle(plan, (before or self).plan, self.claims)
         self._seed, self._world, self._random, self._trace = seed, world, random_, trace
         self._lives: dict[int, SimulatedWorkerProcess] = {}  # by rank, the newest
         self._tasks: dict[int, Task] = {}
@@ -92,6 +96,8 @@ class World:
             return self.claims
         if is_over:
             self.claims.check()
+            earlier = self._before.counted if self._before else ()
+            self.oracle.check_counts_after_breaks([*earlier, *self.claims.counted])
             return self.claims
         after = World(self._seed, self._world, self._trace, self)
         after.run()
@@ -113,7 +119,10 @@ class World:
         scheduler.on_kill, scheduler.on_idle = self._kill, self._poll_again
         launcher_end, server_end = Channel.pair()  # the launcher's way to the servers
         try:
-            with simulated_backend(self.host, self.claims, plan.ring):
+            with (
+                simulated_backend(self.host, self.claims, plan),
+                read_checkpoints_from(self._before and self._before.store),
+            ):
                 if self._before is None:
                     self._start(server_end)
                 scheduler.start("launcher", lambda: self._launch(launcher_end, server_end))
@@ -129,6 +138,7 @@ class World:
         finally:
             launcher_end.close()
             server_end.close()
+            self.store.close()
 
     def _start(self, server_end: Channel) -> None:
         for rank in range(self.plan.servers):
@@ -160,6 +170,8 @@ class World:
             self.claims,
             rank,
             lambda message: self._tell(MessageReceived("worker", rank, message)),
+            self.store,
+            self.oracle,
         )
 
         def live() -> None:
@@ -206,12 +218,16 @@ class World:
                 self.scheduler.sleep(_INBOX)
             self.scheduler.turn()
             event = self._inbox.pop(0)
+            if self.plan.has_learning_rate:
+                self.store.on_event(event)
+                self._stop_if_saved()
             if isinstance(event, MessageReceived) and isinstance(event.message, messages.ScriptStateSent):
                 self._lives[event.message.rank].kept.append(event.message)
                 self.scheduler.wake(f"worker {event.message.rank}'s channel")
                 continue
             if isinstance(event, MessageReceived) and isinstance(event.message, messages.CheckpointPart):
-                self._stop(event.message)
+                if not self.plan.has_learning_rate:
+                    self._stop(event.message.checkpoint_id, event.message.layout)
                 continue
             if isinstance(event, messages.ProcessExited) and event.role == "worker" and event.status:
                 coordinator._max_restarts = 0 if self._gives_up(event.rank) else _RESTARTS
@@ -266,6 +282,7 @@ class World:
                         self._start_worker(rank)
                     case DropDeadWorker(rank=rank):
                         self.claims.gives_up(rank)
+                        self.store.writer.drop_worker(rank, is_run_stopping=False)
                         lock.try_recover()
                         run_state.mark_dead(rank, permanent=True)
                     case AbortRun(failure=failure):
@@ -276,9 +293,21 @@ class World:
         to_servers.send(messages.StopProcess("all workers have finished"))
         run_state.wake_all_futex_waiters()
 
-    def _stop(self, part: messages.CheckpointPart) -> None:
+    def _stop_if_saved(self) -> None:
+        if not self.store.documents:
+            return
+        plan, checkpoint_id = self.plan, self.store.checkpoint_id
+        is_in_first_epoch = not any(epoch for epoch, _ in self.claims.saved[checkpoint_id])
+        has_remainder = plan.steps_at_last_batch and plan.initial_length % plan.interval
+        is_early = is_in_first_epoch or (has_remainder and 0 not in self.claims.epochs_with_remainder)
+        has_added_workers = any(f"worker-{rank}" in self.store.documents for rank in range(plan.workers, plan.places))
+        has_other_workers = has_added_workers or plan.resume_workers != plan.workers
+        if not (has_other_workers and is_early) or known.SCHEDULES_ARE_RESIZED_EARLY:
+            self._stop(checkpoint_id, self.store.documents["state"])
+
+    def _stop(self, checkpoint_id: int, state: bytes) -> None:
         """There is a checkpoint; some time later the run is stopped."""
-        self.saved, self.counted = msgspec.json.decode(part.layout), self.claims.saved[part.checkpoint_id]
+        self.saved, self.counted = msgspec.json.decode(state), self.claims.saved[checkpoint_id]
         for _ in range(self.plan.stops_after):
             self.scheduler.turn()
         raise Saved
