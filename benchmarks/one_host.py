@@ -143,7 +143,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _parse(argv: Sequence[str] | None) -> Any:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--jobs", type=names(JOBS), default=list(JOBS), help=f"of {','.join(JOBS)}")
+    float32_jobs = [job for job in JOBS if job != "mlp16"]
+    parser.add_argument("--jobs", type=names(JOBS), default=float32_jobs, help=f"of {','.join(JOBS)}")
     parser.add_argument("--rows", type=names(WAYS), default=list(_MEASURED), help=f"ways, of {','.join(WAYS)}")
     parser.add_argument("--rounds", type=positive(int), default=7, help="slices of each way (default 7)")
     parser.add_argument("--seconds", type=positive(float), default=1.5, help="of a slice (default 1.5)")

@@ -120,6 +120,11 @@ def _cnn() -> nn.Module:
     )
 
 
+def _draw_bfloat16_pixels(samples: int, generator: torch.Generator) -> Batch:
+    (pixels,), labels = _draw_pixels(samples, generator)
+    return (pixels.bfloat16(),), labels
+
+
 def _draw_images(samples: int, generator: torch.Generator) -> Batch:
     return (torch.randn(samples, 1, 28, 28, generator=generator),), _classes(samples, 10, generator)
 
@@ -223,6 +228,7 @@ JOBS = {
     job.name: job
     for job in (
         Job("mlp", "MLP 784-512-512-10, batch 64", 64, _mlp, _draw_pixels),
+        Job("mlp16", "the same in bfloat16", 64, lambda: _mlp().bfloat16(), _draw_bfloat16_pixels),
         Job("mlp10m", "MLP 784-2048-2048-2048-10, batch 64", 64, _mlp_10m, _draw_pixels),
         Job("cnn", "CNN of two convolutions on 28x28, batch 64", 64, _cnn, _draw_images),
         Job(
