@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from paceline.protocol.messages import NonNegativeInt
+from paceline.protocol.step_units import SchedulePosition
 
 
 class ScheduleSize(NamedTuple):
@@ -50,7 +51,7 @@ class RunPosition(NamedTuple):
 class EpochProgress(NamedTuple):
     """The run's position as a worker has read it. The worker adds the batches that it has not synchronized yet."""
 
-    start: int  # the schedule position at the epoch's start
+    start: SchedulePosition  # of the epoch
     batches_per_step: int  # N
     num_batches: int  # of all workers
     # How many batches of this worker's loop ``num_batches`` includes; None if all, and also its current batch.
@@ -60,7 +61,7 @@ class EpochProgress(NamedTuple):
     has_worker_trained: bool = False  # True if the run has batches of this worker's shard, also from before a restart
     num_extra_steps: int = 0  # how much longer the epoch is than ``len(loader)``, since it began with other workers
 
-    def position(self, batch: int, *, is_batch_done: bool) -> int:
+    def position(self, batch: int, *, is_batch_done: bool) -> SchedulePosition:
         """Returns the schedule position before or after batch number ``batch``, from 1, of this worker's loop."""
         if self.num_own_batches is None:
             return self._after_batches(self.num_batches - 1 + is_batch_done)
@@ -68,10 +69,10 @@ class EpochProgress(NamedTuple):
         return self._after_batches(self.num_batches + num_later * self.num_workers)
 
     @property
-    def end(self) -> int:
+    def end(self) -> SchedulePosition:
         """The schedule position at the epoch's end, if no batch follows."""
         return self._after_batches(self.num_batches + self.batches_per_step - 1)
 
-    def _after_batches(self, num_batches: int) -> int:
+    def _after_batches(self, num_batches: int) -> SchedulePosition:
         steps = num_batches // self.batches_per_step
-        return self.start + (steps if self.length is None else min(steps, self.length))
+        return SchedulePosition(self.start + (steps if self.length is None else min(steps, self.length)))

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from paceline.config import OPTIONS, check_option_names, translate_old_options
 from paceline.config.ddp_scripts import UNEXPECTED_INIT_MESSAGE
-from paceline.core.checkpoint import schedulers
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import script_files
+from paceline.core.schedules import schedulers
 from paceline.core.worker.file_write_tracker import install_file_write_guards, make_torch_save_atomic
 from paceline.core.worker.worker import Worker
 from paceline.errors import UsageError

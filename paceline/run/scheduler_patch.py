@@ -1,6 +1,6 @@
 """Makes fixed-length learning rate schedulers keep their last rate after their last step, instead of raising an error.
 
-Schedulers that step at fixed intervals follow the run (``core/epochs/scheduler_tracker.py``). Others may be stepped
+Schedulers that step at fixed intervals follow the run (``core/schedules/scheduler_tracker.py``). Others may be stepped
 more often than planned, as by a fast worker with ``--assign lease``.
 """
 
@@ -15,8 +15,8 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
-from paceline.core.checkpoint.schedulers import call_step
 from paceline.core.patches import patch_list
+from paceline.core.schedules.schedulers import call_step
 from paceline.core.worker.worker import Worker
 from paceline.run.pickling import hide_patches_from_pickle, without_patched_methods
 
@@ -52,7 +52,7 @@ def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
 def skip_lr_and_ema_on_accumulation(worker: Worker) -> None:
     """Makes all LR schedulers, even unwrapped ones, and ``AveragedModel`` skip their update when ``optimizer.step()``
     only accumulated a gradient (``--batches-per-step``)."""
-    for scheduler in worker.runtime.script_state.find_schedulers(worker.dist_optimizers):
+    for scheduler in worker.runtime.script_state.schedulers.find(worker.dist_optimizers):
         patch_scheduler_step(scheduler, worker)
     _worker_by_model.update(dict.fromkeys(worker.script_loops.models, ref(worker)))
     patch_list.AVERAGED_MODEL.replace("update_parameters", _update_average_if_stepped)

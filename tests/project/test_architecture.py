@@ -37,7 +37,7 @@ LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory
 SUBDIRECTORIES = {
     "protocol": [".", "hosts"],
     "core": [
-        *("patches", "params", "data", "memory", "process", "interpreter", "variables", "exchange"),
+        *("patches", "params", "data", "memory", "process", "interpreter", "variables", "exchange", "schedules"),
         *("checkpoint", "steps", "positions", "restart", "epochs", "advice", "worker", "launcher"),
     ],
     "network": [".", "files"],

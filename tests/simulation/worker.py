@@ -25,7 +25,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.config import Job
 from paceline.core.advice.check_events import Check
-from paceline.core.checkpoint import checkpoint_schedule, part_sender, schedulers, worker_checkpointer
+from paceline.core.checkpoint import checkpoint_schedule, part_sender, worker_checkpointer
 from paceline.core.data import lease_table
 from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
 from paceline.core.data.consumed_batches import TrainedBatches
@@ -47,6 +47,7 @@ from paceline.core.params.undo_buffer import UndoBuffer
 from paceline.core.positions.data_position import load_trained_batches
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import fast_forward, state_transfer
+from paceline.core.schedules import schedulers
 from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker import check_selection, local_runtime
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -291,7 +292,7 @@ class SimulatedScript:
         """A scheduler follows the run once the script has stepped it after three batches in a row, at the latest."""
         runtime = self._worker.runtime
         if self._scheduler is not None and self._num_real_batches and not runtime.finished:
-            progress = runtime.script_state.scheduler_progress.get(self._scheduler)
+            progress = runtime.script_state.schedulers.progress.get(self._scheduler)
             if self._num_real_batches >= 3 or (progress is not None and progress.follows_run):
                 self._claims.ends_epoch_at(self._rank, epoch, self._scheduler.last_epoch)
 
@@ -421,7 +422,7 @@ class RateScheduler(CountingScheduler):
 
 
 class SchedulersByProcess:
-    """Stands for the list of schedulers in ``core/checkpoint/schedulers.py``, of which each process has its own."""
+    """Stands for the list of schedulers in ``core/schedules/schedulers.py``, of which each process has its own."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

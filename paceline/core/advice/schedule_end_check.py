@@ -114,7 +114,7 @@ class ScheduleEndCheck(Check):
                 self._check_length(loader, has_whole_epoch=False)
 
     def _read_counts(self) -> _Counts:
-        items = self._runtime.script_state.scheduler_progress.items()
+        items = self._runtime.script_state.schedulers.progress.items()
         return [(getattr(scheduler, "last_epoch", 0), progress) for scheduler, progress in items]
 
     def _on_step_at_zero(self) -> None:
@@ -150,7 +150,7 @@ class ScheduleEndCheck(Check):
             return
         self._is_loop_unfinished = False
         self._is_last_step_in_unfinished_loop = False
-        for each in filter(None, (each.periodic for each in self._runtime.script_state.scheduler_progress.values())):
+        for each in filter(None, (each.periodic for each in self._runtime.script_state.schedulers.progress.values())):
             if each.may_lack_steps and each.length < _MAX_STEPS_FOR_REMAINDER_WARNING * each.pattern.interval:
                 self._warn(_REMAINDER_WARNING)
         if loader == self._loader and self._rates is not None:

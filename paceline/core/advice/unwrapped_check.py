@@ -16,10 +16,10 @@ from torch import nn
 from paceline.config import Job
 from paceline.core.advice.lr_schedule_check import LrScheduleLengthCheck
 from paceline.core.advice.unwrapped_optimizers import UnwrappedOptimizerFinder
-from paceline.core.checkpoint import schedulers
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.epoch_hashes import params_fingerprint
+from paceline.core.schedules import schedulers
 from paceline.core.steps.worker_progress import ShardEvaluationRecord, WorkerProgress
 from paceline.errors import format_warning
 

@@ -26,7 +26,6 @@ from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key, read_part
 from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
-from paceline.core.checkpoint.schedulers import migrate_leased_schedules
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.periods.open_periods import (
@@ -41,6 +40,7 @@ from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name, is_acti
 from paceline.core.params.packing import TensorsByKey
 from paceline.core.params.packing import pack as pack_state
 from paceline.core.params.packing import unpack as unpack_state
+from paceline.core.schedules.script_schedulers import migrate_leased_schedules
 from paceline.errors import ConfigError
 from paceline.paces import Pace, parse_pace
 from paceline.protocol import messages

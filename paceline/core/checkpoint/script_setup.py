@@ -23,14 +23,14 @@ from torch.utils.data import DataLoader
 
 from paceline.config import Job
 from paceline.core.checkpoint import hyper_parameters as hyper
-from paceline.core.checkpoint import schedulers
-from paceline.core.checkpoint.loaderless_schedules import SchedulePosition, continue_schedule, schedule_position
 from paceline.core.checkpoint.resume_refusal import allow_changes_hint
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.interpreter.loop_counters import find_lower_counter, read_loop_counters
 from paceline.core.params.optimizers import parameter_set
+from paceline.core.schedules import schedulers
+from paceline.core.schedules.loaderless_schedules import StepsAndRates, continue_schedule, read_steps_and_rates
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol.data_changes import DataSummary, compare_data_summaries
 
@@ -57,7 +57,7 @@ class SetupRecord(msgspec.Struct):
     epoch_length_factors: list[int] = msgspec.field(default=[], name="epoch_shape")
     loop_counters: dict[str, int] = {}  # see ``interpreter/loop_counters.py``
     call_site: int = 0  # checksum of the script's call stack at the checkpoint
-    schedules: list[SchedulePosition] = []  # see ``loaderless_schedules.py``
+    schedules: list[StepsAndRates] = []  # see ``loaderless_schedules.py``
 
 
 @dataclass
@@ -155,7 +155,7 @@ class ResumeSetupChecker:
             record.loop_counters = self._loops.read_loop_counters()
             record.call_site = self._loops.read_call_site()
             if not (self._loader_summaries or self._job.is_ddp_script):
-                record.schedules = [*map(schedule_position, self._replayable_schedulers())]
+                record.schedules = [*map(read_steps_and_rates, self._replayable_schedulers())]
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
 
     @property
@@ -449,7 +449,7 @@ class ResumeSetupChecker:
         self._notify_once(format_warning(what, why=why, fix=fix))
 
     def on_schedule_resized(self, scheduler: LRScheduler, old_length: int, new_length: int) -> None:
-        """Called when a scheduler has got the script's new arguments after all (``epochs/schedule_resizer.py``)."""
+        """Called when a scheduler has got the script's new arguments after all (``schedules/schedule_resizer.py``)."""
         self._old_epoch_length_factors = []
         for tracked in self._tracked_optimizers:
             initial = tracked.initial_hyperparameters

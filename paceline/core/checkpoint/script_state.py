@@ -12,13 +12,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
 
-import msgspec
 import numpy as np
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.checkpoint_format import HAS_SHARDS_KEY
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
@@ -33,6 +31,8 @@ from paceline.core.params.condensed_state import condense_state
 from paceline.core.params.flat_layout import is_remote
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import table_scalings
+from paceline.core.schedules import schedulers
+from paceline.core.schedules.script_schedulers import ScriptSchedulers
 from paceline.core.variables.moved_devices import (
     accelerator_names,
     find_moved_devices,
@@ -40,7 +40,6 @@ from paceline.core.variables.moved_devices import (
 )
 from paceline.errors import ConfigError
 from paceline.protocol.applied_steps import RecentSteps
-from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerCount, SchedulerProgress, SchedulerSeek
 
 # Key under which a worker's saved state stores the snapshot of the script's variables. The same key marks the loader
 # that the script was iterating over at the snapshot.
@@ -93,8 +92,7 @@ class ScriptState:
 
     def __init__(self) -> None:
         self._kept_objects: list[Any] = []
-        self._scheduler_replayers: list[schedulers.SchedulerReplayer] | None = None
-        self.scheduler_progress = schedulers.SchedulerMap[SchedulerProgress]()
+        self.schedulers = ScriptSchedulers(self._kept_objects)
         self.kept_values = KeptValues()
         self.model_buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
@@ -178,13 +176,11 @@ class ScriptState:
             local_states = [self.shards]
         buffers = [buffer for model in self.model_buffers for _, buffer in model]
         objects = self._non_scheduler_objects()
-        found = self.find_schedulers(dist_optimizers)
         return states | {
             "objects": [pack(o.state_dict(), tensors, f"kept.{i}") for i, o in enumerate(objects)],
             "kinds": [type(item).__qualname__ for item in objects],
             "values": pack(self.kept_values.state_dict(), tensors, "values"),
-            "schedulers": schedulers.pack_scheduler_states(found, tensors),
-            "scheduler_progress": [list(self.scheduler_progress.get(scheduler, ())) for scheduler in found],
+            **self.schedulers.pack_states(dist_optimizers, tensors),
             "settings": [
                 pack(dist_optimizer.hyperparameters, tensors, f"settings.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
@@ -276,7 +272,7 @@ class ScriptState:
         if self.setup_checker is not None:
             # Record the state before the restore again, to cover optimizers that were wrapped after ``load_state``.
             self.setup_checker.record_state_before_restore()
-        self._load_schedulers(document, tensors, self.find_schedulers(dist_optimizers))
+        self.schedulers.load_states(dist_optimizers, document, tensors)
         for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=bool(document["settings"])):
             dist_optimizer.load_hyperparameters(unpack(settings, tensors))
         self.load_local_states(document, tensors, dist_optimizers)
@@ -292,14 +288,6 @@ class ScriptState:
         if self._owner is not None:
             self.changed_parameters.load(document.get("frozen"), tensors)
 
-    def _load_schedulers(self, document: dict[str, Any], tensors: TensorsByKey, found: Sequence[LRScheduler]) -> None:
-        schedulers.load_scheduler_states(found, document.get("schedulers", ()), tensors)
-        saved = document.get("scheduler_progress", [UNKNOWN_PROGRESS] * len(found))
-        for scheduler, progress in zip(reversed(found), reversed(saved), strict=False):
-            self.scheduler_progress.pop(scheduler, None)
-            if progress:
-                self.scheduler_progress[scheduler] = msgspec.convert(progress, SchedulerProgress)
-
     @contextmanager
     def restore_state_on_exit(
         self, dist_optimizers: Sequence[LocalOptimizerState], *, with_rng: bool
@@ -312,41 +300,12 @@ class ScriptState:
         copies = spill_files.read_only_copies({key: tensor for key, tensor in tensors.items() if tensor.is_cpu})
         tensors = {key: copies[key] if key in copies else tensor.clone() for key, tensor in tensors.items()}
         try:
-            with schedulers.freeze_schedulers(self.find_schedulers(dist_optimizers)):
+            with schedulers.freeze_schedulers(self.schedulers.find(dist_optimizers)):
                 yield partial(self.load_state, document, tensors, dist_optimizers)
         finally:
             self.load_state(document, tensors, dist_optimizers)
             if with_rng:
                 load_random_states(states)
-
-    def find_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[LRScheduler]:
-        """Returns the script's learning-rate schedulers, in the order of their creation."""
-        return schedulers.find_schedulers(dist_optimizers, self._kept_objects)
-
-    def snapshot_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> None:
-        """Saves the states from which ``seek_schedulers`` steps forward. Does so only on the first call: by the next
-        call, a dummy batch will have changed the schedulers."""
-        if self._scheduler_replayers is None:
-            self._scheduler_replayers = self._make_replayers(dist_optimizers)
-
-    def count_scheduler_steps(self, replayable: Sequence[LRScheduler]) -> list[SchedulerCount]:
-        return [SchedulerCount(each.last_epoch, self.scheduler_progress.get(each)) for each in replayable]
-
-    def seek_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer], seek: SchedulerSeek) -> None:
-        """Sets the schedulers to the step counts of ``seek``, matched from the latest backwards."""
-        replayers = self._scheduler_replayers if seek.is_from_snapshot else self._make_replayers(dist_optimizers)
-        pairs = [*zip(reversed(replayers or []), reversed(seek.counts), strict=False)][::-1]
-        # A replayer resets the optimizer's rate, so those with steps to take come last.
-        for replayer, count in sorted(pairs, key=lambda pair: pair[1].steps > pair[0].initial_step):
-            replayer.seek_to_step(count.steps, has_old_rate=seek.has_old_rate)
-            own = replayer.initial_progress if count.steps <= replayer.initial_step else None
-            peer = self.scheduler_progress.pop(replayer.scheduler, None)
-            if progress := own or count.progress:
-                self.scheduler_progress[replayer.scheduler] = progress.with_streak_of_peer(peer or progress)
-
-    def _make_replayers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[schedulers.SchedulerReplayer]:
-        replayable = schedulers.replayable_schedulers(self.find_schedulers(dist_optimizers))
-        return [schedulers.SchedulerReplayer(each, self.scheduler_progress.get(each)) for each in replayable]
 
     def stateful_class_names(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[str]:
         """Returns the class names of the kept objects and schedulers whose state cannot be recomputed from a step
@@ -356,7 +315,7 @@ class ScriptState:
 
     def stateful_objects(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[Any]:
         stateful_schedulers = [
-            item for item in self.find_schedulers(dist_optimizers) if not schedulers.can_step_without_metric(item)
+            item for item in self.schedulers.find(dist_optimizers) if not schedulers.can_step_without_metric(item)
         ]
         return [*self._non_scheduler_objects(), *stateful_schedulers]
 

@@ -15,11 +15,11 @@ from typing import Any
 import torch
 
 from paceline.config import MAX_VARIABLES_MB
-from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.exchange.average_buffers import ModelBuffers
 from paceline.core.params.packing import TensorsByKey, pack
 from paceline.core.params.serialization import deserialize, serialize
+from paceline.core.schedules import schedulers
 from paceline.core.variables.model_copies import snapshot_limit_bytes
 from paceline.errors import ConfigError
 
@@ -82,7 +82,7 @@ class SingleWorkerState:
 
     def _components(self) -> dict[str, _StateComponent]:
         script_state = self._script_state
-        all_schedulers = self._script_state.find_schedulers(self._dist_optimizers)
+        all_schedulers = self._script_state.schedulers.find(self._dist_optimizers)
         components: list[_StateComponent] = [
             (_BUFFERS_LABEL, [buffer for _, buffer in model], partial(_load_buffers, model))
             for model in script_state.model_buffers

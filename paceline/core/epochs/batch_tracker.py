@@ -16,11 +16,12 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
-from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.loader_progress import LoopPhase
 from paceline.protocol.position import POSITION_KEY
 from paceline.protocol.run_position import EpochProgress
+from paceline.protocol.schedule import PatternProgress
 from paceline.protocol.sharding import PendingJoin
+from paceline.protocol.step_units import SchedulePosition
 from paceline.protocol.sync_steps import UNSYNCED
 
 
@@ -83,7 +84,7 @@ class BatchTracker:
         )
 
     @property
-    def schedule_start(self) -> int:
+    def schedule_start(self) -> SchedulePosition:
         return self._components.schedule.epoch_start
 
     @property

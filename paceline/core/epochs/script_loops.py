@@ -20,7 +20,6 @@ from paceline.core.data.indexed_batches import BatchClaimSource
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.leftover_tracker import LeftoverTracker
-from paceline.core.epochs.scheduler_tracker import SchedulerTracker, ScheduleState
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.core.interpreter.loop_counters import divides_by_loop_index, read_loop_counters
 from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
@@ -34,6 +33,7 @@ from paceline.core.restart.script_restart import RunConnection, ScriptFileGuard
 from paceline.core.restart.script_variables import ScriptVariables, VariableHooks
 from paceline.core.restart.second_loaders import ReadBatchesFn
 from paceline.core.restart.variable_restorer import VariableRestorer
+from paceline.core.schedules.scheduler_tracker import SchedulerTracker, ScheduleState
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.steps.sample_weights import gradient_versions
 from paceline.protocol.loader_progress import UNSYNCED_EPOCH_BASE
@@ -127,7 +127,7 @@ class ScriptLoopTracker:
     ) -> None:
         self._runtime = runtime
         self._master_weights = master_weights
-        self._schedulers = SchedulerTracker(runtime, loop_state)
+        self._schedulers = SchedulerTracker(runtime, runtime.script_state.schedulers, loop_state)
         self.loop_calls = runtime.loop_calls
         self._loop_state = loop_state
         self._dist_optimizers = runtime.dist_optimizers
@@ -308,6 +308,10 @@ class ScriptLoopTracker:
         is_peek = restart and restart.is_peek_in_first_epoch(loader)
         self._schedulers.before_loop_or_exit()
         num_remaining_epochs = count_remaining_epochs() if is_training else None
+        checker = self._runtime.script_state.setup_checker
+        size = self._schedulers.describe_size(
+            loader, record, checker, has_stepped=self.num_steps > 0, is_training=is_training
+        )
         with self._allow_overwriting_weights():
             is_real, record.num_batches_to_skip, record.is_leased = self.loop_calls.begin_loop(
                 loader,
@@ -315,7 +319,7 @@ class ScriptLoopTracker:
                 is_training and not is_peek,
                 record.grad_version_at_start,
                 num_remaining_epochs,
-                self._schedulers.describe_size(loader, record, has_stepped=self.num_steps > 0, is_training=is_training),
+                size,
             )
         self._follow_schedule_to_epoch_start()
         # Joining the run clears a dummy batch's gradients. Do not count that as a gradient change by the script.

@@ -11,6 +11,7 @@ from paceline.core.positions.position_record import PositionRecord
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.run_position import EpochProgress, RunPosition, ScheduleSize
+from paceline.protocol.step_units import SchedulePosition
 from paceline.protocol.sync_steps import EXITED
 
 # Indices in ``RunState.schedule_bounds``, which describes the latest epoch that a worker has finished.
@@ -22,7 +23,7 @@ class _Loop:
     """This worker's open training loop over one loader."""
 
     size: ScheduleSize
-    start: int
+    start: SchedulePosition
     progress: EpochProgress | None = None  # None if the run has stepped since it was read
     num_batches: int = 0
     num_synced: int = 0  # ``num_batches`` at the last synchronization
@@ -52,7 +53,7 @@ class RunSchedule:
         self._commit_steps = commit_steps
         self.record = PositionRecord(context.run_state, leases)
         self._loops: dict[int, _Loop] = {}
-        self.epoch_start = 0  # the position at the start of the current epoch, or between epochs of the next one
+        self.epoch_start = SchedulePosition(0)  # of the current epoch, or between epochs of the next one
 
     def begin_loop(self, loader: int, size: ScheduleSize) -> None:
         # With ``--batches-per-step`` all workers step alike. With their own data, each has its own ``len(loader)``.
@@ -75,9 +76,8 @@ class RunSchedule:
     def _read_epoch_start(self, epoch_id: int, *, if_latest: int, otherwise: int) -> None:
         bounds = self._run_state.schedule_bounds
         with self._lock:
-            self.epoch_start = max(
-                self.epoch_start, bounds[if_latest if self._is_last_finished_epoch(epoch_id) else otherwise]
-            )
+            start = bounds[if_latest if self._is_last_finished_epoch(epoch_id) else otherwise]
+            self.epoch_start = max(self.epoch_start, SchedulePosition(start))
 
     def _is_last_finished_epoch(self, epoch_id: int) -> bool:
         latest_id = self._run_state.schedule_bounds[_EPOCH_ID]  # that of version 0.6.0 includes a sharding

@@ -15,7 +15,6 @@ from weakref import ref
 import msgspec
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint.schedulers import replayable_schedulers
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import RunState
@@ -25,9 +24,17 @@ from paceline.core.positions.data_position import loader_from_epoch_id, num_step
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
+from paceline.core.schedules.schedulers import replayable_schedulers
 from paceline.core.steps.worker_progress import WorkerProgress
-from paceline.protocol.call_pattern import PatternProgress, Remainder, merge_pattern_progress
-from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
+from paceline.protocol.schedule import (
+    PatternProgress,
+    Remainder,
+    SchedulerCount,
+    SchedulerProgress,
+    SchedulerSeek,
+    merge_pattern_progress,
+)
+from paceline.protocol.step_units import SchedulePosition
 
 
 class CounterRecord(msgspec.Struct, array_like=True):
@@ -93,7 +100,10 @@ class ScriptCounters:
         """Writes the script's counters to shared memory, before each training batch and when no batch is left.
         ``position``: (ID of the epoch, number of batches read).
         """
-        counts = self.remote_scheduler_steps or self._script_state.count_scheduler_steps(self._top_level_schedulers())
+        counts = self.remote_scheduler_steps or [
+            SchedulerCount(each.last_epoch, self._script_state.schedulers.progress.get(each))
+            for each in self._top_level_schedulers()
+        ]
         steps = [count.steps for count in counts]
         self._measure_scheduler_rates(steps, is_loop_over=not position[0])
         record = CounterRecord(
@@ -119,7 +129,7 @@ class ScriptCounters:
             encoded = msgspec.msgpack.encode(CounterRecord(record.num_finished_epochs, position))
         self._context.run_state.worker_records.write(self._context.rank, encoded)
 
-    def merge_scheduler_call_patterns(self, epoch_start: int) -> list[PatternProgress | None]:
+    def merge_scheduler_call_patterns(self, epoch_start: SchedulePosition) -> list[PatternProgress | None]:
         """Returns what all workers have recorded of each scheduler's calls, from the newest scheduler backwards."""
         if self._merged_patterns[0] != epoch_start:
             by_scheduler = zip_longest(*(record.scheduler_progress[::-1] for record in self._read_all_records()))
@@ -129,7 +139,7 @@ class ScriptCounters:
             self._merged_patterns = epoch_start, patterns
         return self._merged_patterns[1]
 
-    def are_calls_after_loop_known(self, epoch_start: int) -> bool:
+    def are_calls_after_loop_known(self, epoch_start: SchedulePosition) -> bool:
         """True if the records tell whether the scripts call their schedulers after the last loop."""
         self._merged_patterns = -1, []
         patterns = filter(None, self.merge_scheduler_call_patterns(epoch_start))
@@ -164,7 +174,7 @@ class ScriptCounters:
             self._scheduler_cache_key = cache_key
             self._scheduler_refs = [
                 ref(scheduler)
-                for scheduler in replayable_schedulers(self._script_state.find_schedulers(self._dist_optimizers))
+                for scheduler in replayable_schedulers(self._script_state.schedulers.find(self._dist_optimizers))
             ]
         return [scheduler for reference in self._scheduler_refs if (scheduler := reference()) is not None]
 
@@ -200,7 +210,7 @@ class ScriptCounters:
             )
         records = [] if loads_schedule and self._own_record is None else self._find_usable_records()
         if any(record.scheduler_steps for record in records):
-            self._script_state.snapshot_schedulers(self._dist_optimizers)
+            self._script_state.schedulers.snapshot(self._dist_optimizers)
         if load is not None:
             load()
         if not loads_schedule:
@@ -262,7 +272,7 @@ class ScriptCounters:
                 count.progress and count.progress.streak for count in counts
             )
             seek = SchedulerSeek(counts, is_from_snapshot, has_old_rate)
-            self._script_state.seek_schedulers(self._dist_optimizers, seek)
+            self._script_state.schedulers.seek(self._dist_optimizers, seek)
 
     def _count_steps_after_batch(self, record: CounterRecord) -> list[SchedulerCount]:
         """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch

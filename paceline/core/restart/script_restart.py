@@ -33,7 +33,6 @@ from typing import Protocol, TypeVar
 
 from paceline.config import Job
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
-from paceline.core.checkpoint.schedulers import can_step_without_metric
 from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
@@ -56,6 +55,7 @@ from paceline.core.restart.second_loaders import SecondLoaderLoops, SecondLoader
 from paceline.core.restart.stored_variables import ADDED, REPLACED, RESUMED, VariableSnapshotCalls
 from paceline.core.restart.variable_restorer import OTHER_SETUP_REASON, OUTDATED_SNAPSHOT_REASON, VariableRestorer
 from paceline.core.restart.variable_saver import VariableSaver
+from paceline.core.schedules.schedulers import can_step_without_metric
 from paceline.core.variables.saved_variables import SavedVariables
 from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
 from paceline.errors import format_warning
@@ -471,7 +471,7 @@ class ScriptRestart:
                 self._undo_replay()  # undoes the replay's side effects, such as batch norm updates
             self.advance_replay(RestartEvent.LAST_STEP_REPLAYED)
             if script_state.is_saved_in_variable_snapshot:
-                schedulers = script_state.find_schedulers(self._runtime.dist_optimizers)
+                schedulers = script_state.schedulers.find(self._runtime.dist_optimizers)
                 names = [f"the {type(each).__name__}" for each in schedulers if not can_step_without_metric(each)]
                 self._report.add_unrestored(names, "lacks the evaluation in which the only worker has died")
         # Ctrl-C saves its checkpoint before an evaluation. The checkpoint lacks later changes, such as a scheduler's

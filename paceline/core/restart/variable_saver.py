@@ -87,7 +87,7 @@ class VariableSaver:
         tracked = (
             *script_state.kept_objects,
             *script_state.kept_values,
-            *script_state.find_schedulers(self._dist_optimizers),
+            *script_state.schedulers.find(self._dist_optimizers),
             *optimizers,
             *settings,
         )

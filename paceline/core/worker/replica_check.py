@@ -22,9 +22,9 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
 
 from paceline.core.advice.check_events import Check
-from paceline.core.checkpoint.schedulers import find_schedulers
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.params.optimizers import needs_unsharded_step
+from paceline.core.schedules.schedulers import find_schedulers
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.protocol.messages import MAX_REPLICA_TEXT, MAX_REPLICA_VALUES, ReplicaKind, ReplicaState

@@ -63,7 +63,7 @@ class StepBatchClaims:
         runtime = self._runtime
         if runtime.rank == runtime.step_number == 0 and (runtime.job.batches_per_step or 0) > runtime.num_workers:
             self._notify_once(determinism_errors.several_batches_per_step_note(), "note")
-        schedulers = runtime.script_state.find_schedulers(runtime.dist_optimizers)
+        schedulers = runtime.script_state.schedulers.find(runtime.dist_optimizers)
         if self._has_deferred_step and not self._schedulers.issuperset(schedulers):
             self._notify_once(determinism_errors.late_scheduler_warning())
         self._schedulers.update(schedulers)

@@ -16,12 +16,12 @@ from typing import Any, Protocol
 import msgspec
 from torch import nn
 
-from paceline.core.checkpoint.schedulers import HasOptimizer, find_schedulers
 from paceline.core.interpreter.iterator_positions import is_position_settable
 from paceline.core.interpreter.loop_positions import LoopPositions, loop_positions, restore_loop_positions
 from paceline.core.interpreter.stack_frames import VariableScope, is_user_code
 from paceline.core.restart.restore_report import ALL_VARIABLES_LABEL, RestoreReport, format_variable_path
 from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
+from paceline.core.schedules.schedulers import HasOptimizer, find_schedulers
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables import value_nodes
 from paceline.core.variables.model_copies import ModelCopyTracker, snapshot_limit_bytes

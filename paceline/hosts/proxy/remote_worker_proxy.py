@@ -24,7 +24,6 @@ import msgspec
 
 from paceline.core.checkpoint.host_parts import HostParts
 from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key
-from paceline.core.checkpoint.schedulers import HasOptimizer
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
@@ -34,6 +33,8 @@ from paceline.core.memory.spill_files import total_bytes
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.schedules.schedulers import HasOptimizer
+from paceline.core.schedules.script_schedulers import ScriptSchedulers
 from paceline.core.steps.call_site import report_call_site_on_wakeup
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.errors import HostError, NotBack
@@ -205,6 +206,18 @@ def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: Pro
                 raise HostError(f"{name} did not connect, and the process that was to start it has ended")
 
 
+class _RemoteSchedulers(ScriptSchedulers):
+    def __init__(self, channel: WorkerConnection) -> None:
+        super().__init__()
+        self._channel = channel
+
+    def snapshot(self, dist_optimizers: Sequence[HasOptimizer]) -> None:
+        self._channel.call_worker(remote_messages.SnapshotSchedulers())
+
+    def seek(self, dist_optimizers: Sequence[HasOptimizer], seek: SchedulerSeek) -> None:
+        self._channel.call_worker(remote_messages.SeekSchedulers(seek))
+
+
 class _RemoteScriptState(ScriptState):
     """Saves and restores the objects of a remote worker's script, such as learning rate schedulers."""
 
@@ -215,6 +228,7 @@ class _RemoteScriptState(ScriptState):
         self._parts = parts
         self._channel = channel
         self._model_buffers = buffers
+        self.schedulers = _RemoteSchedulers(channel)
 
     def pack_state(
         self,
@@ -256,12 +270,6 @@ class _RemoteScriptState(ScriptState):
     def _send_state(self, prefix: str, document: Any, tensors: TensorsByKey) -> Any:
         with self._channel.report_state_transfer(total_bytes(tensors.values())):
             return send_packed(self._channel.link, prefix, document, tensors)
-
-    def snapshot_schedulers(self, dist_optimizers: Sequence[HasOptimizer]) -> None:
-        self._channel.call_worker(remote_messages.SnapshotSchedulers())
-
-    def seek_schedulers(self, dist_optimizers: Sequence[HasOptimizer], seek: SchedulerSeek) -> None:
-        self._channel.call_worker(remote_messages.SeekSchedulers(seek))
 
     def stateful_class_names(self, dist_optimizers: Sequence[HasOptimizer]) -> list[str]:
         return msgspec.convert(self._channel.call_worker(remote_messages.GetStatefulClassNames()).value, list[str])

@@ -9,11 +9,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn, cache_per_rebalance_interval
 from paceline.hosts.remote.rpc_client import RpcClient
-from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.run_position import EpochProgress
+from paceline.protocol.schedule import PatternProgress
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
+from paceline.protocol.step_units import SchedulePosition
 
 
 class RemoteLoopState:
@@ -74,7 +75,7 @@ class RemoteLoopState:
         return self._was_batch_applied_by_loader.pop(loader, None)
 
     @property
-    def schedule_start(self) -> int:
+    def schedule_start(self) -> SchedulePosition:
         return self._client.status.schedule_start
 
     @property

@@ -21,7 +21,6 @@ from torch import optim
 
 from paceline.core.advice.slow_network import scale_lr_note
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
-from paceline.core.checkpoint.schedulers import replayable_schedulers
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
@@ -35,6 +34,7 @@ from paceline.core.params.flat_layout import build_layout, checksum, trainable_p
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.process import table_scalings
 from paceline.core.restart.epoch_hashes import params_fingerprint
+from paceline.core.schedules.schedulers import replayable_schedulers
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.scalar_allreduce import ReduceRequest
@@ -427,8 +427,10 @@ class RemoteRuntime:
     def _report_scheduler_steps(self) -> bool:
         """Queues the schedulers' step counts, if they have changed. Returns True if they must be sent now: the script
         has a new scheduler, whose count a replacement could not derive from the last report."""
-        schedulers = replayable_schedulers(self.script_state.find_schedulers(self.dist_optimizers))
-        counts = self.script_state.count_scheduler_steps(schedulers)
+        schedulers = replayable_schedulers(self.script_state.schedulers.find(self.dist_optimizers))
+        counts = [
+            SchedulerCount(each.last_epoch, self.script_state.schedulers.progress.get(each)) for each in schedulers
+        ]
         reported, self._reported_scheduler_steps = self._reported_scheduler_steps, counts
         if counts != reported:
             self.client.notification_stub.report_scheduler_steps(counts)

@@ -147,9 +147,9 @@ class RemoteTrainingState:
                     periods = {index: self.parts.load_period(period) for index, period in periods.items()}
                 self.script_state.continue_periods(periods, self.dist_optimizers)
             case remote_messages.SnapshotSchedulers():
-                self.script_state.snapshot_schedulers(self.dist_optimizers)
+                self.script_state.schedulers.snapshot(self.dist_optimizers)
             case remote_messages.SeekSchedulers():
-                self.script_state.seek_schedulers(self.dist_optimizers, request.seek)
+                self.script_state.schedulers.seek(self.dist_optimizers, request.seek)
             case remote_messages.GetStatefulClassNames():
                 return self.script_state.stateful_class_names(self.dist_optimizers)
             case remote_messages.SetScriptState():

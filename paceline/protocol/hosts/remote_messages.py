@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 import msgspec
 
 from paceline.protocol.applied_steps import RecentSteps
-from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.hosts.mirror_messages import (
     ApplyAverage,
     ApplyMirrorStep,
@@ -32,8 +31,9 @@ from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, 
 from paceline.protocol.messages import NonNegativeInt, PartName, ProcessFailed, SpeedReport
 from paceline.protocol.position import TrainingPosition
 from paceline.protocol.run_position import EpochProgress
-from paceline.protocol.schedule import SchedulerSeek
+from paceline.protocol.schedule import PatternProgress, SchedulerSeek
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
+from paceline.protocol.step_units import SchedulePosition
 
 if TYPE_CHECKING:
     AnyNotification: TypeAlias = RpcCall
@@ -288,7 +288,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     recent_steps: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
     # incremented whenever a restarted script's changes to its parameters must be discarded
     num_param_edit_discards: int = 0
-    schedule_start: int = 0
+    schedule_start: SchedulePosition = SchedulePosition(0)
     schedule_progress_by_loader: dict[int, EpochProgress | None] = {}
     peer_patterns: list[PatternProgress | None] = []
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.

@@ -153,7 +153,7 @@ def test_scheduler_counts_unblocked_step_once() -> None:
                 client.channel.wait_for_response = lose_answer
             optimizer.step()
             scheduler.step()
-            (count,) = run.worker.runtime.script_state.count_scheduler_steps([scheduler])
-            assert (count.steps, count.progress.position) == (step + 1, step + 1)
+            progress = run.worker.runtime.script_state.schedulers.progress[scheduler]
+            assert (scheduler.last_epoch, progress.position) == (step + 1, step + 1)
 
     run_job(body, elsewhere=True, hosts=("", "b"))

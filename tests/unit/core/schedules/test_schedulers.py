@@ -11,10 +11,10 @@ import torch
 from torch import nn, optim
 from torch.optim import lr_scheduler
 
-from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.params.optimizers import get_hyperparameters, load_hyperparameters
 from paceline.core.params.packing import TensorsByKey, pack
+from paceline.core.schedules import schedulers
 
 
 class FakeDistOptimizer(SimpleNamespace):

@@ -10,19 +10,19 @@ from typing import NamedTuple
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint.schedulers import SchedulerReplayer
+from paceline.core.schedules.schedulers import SchedulerReplayer
 
 
-class SchedulePosition(NamedTuple):
+class StepsAndRates(NamedTuple):
     steps: int
     rates: list[float]
 
 
-def schedule_position(scheduler: LRScheduler) -> SchedulePosition:
-    return SchedulePosition(scheduler.last_epoch, [float(group["lr"]) for group in scheduler.optimizer.param_groups])
+def read_steps_and_rates(scheduler: LRScheduler) -> StepsAndRates:
+    return StepsAndRates(scheduler.last_epoch, [float(group["lr"]) for group in scheduler.optimizer.param_groups])
 
 
-def continue_schedule(scheduler: LRScheduler, saved: SchedulePosition, run_step: int) -> None:
+def continue_schedule(scheduler: LRScheduler, saved: StepsAndRates, run_step: int) -> None:
     """Advances a scheduler to ``run_step`` if it has stepped once per step before the checkpoint.
 
     Leaves it alone if it has already stepped, or does not reach the saved rates: the script may continue it by itself.
@@ -31,7 +31,7 @@ def continue_schedule(scheduler: LRScheduler, saved: SchedulePosition, run_step:
         return
     replayer = SchedulerReplayer(scheduler)
     replayer.seek_to_step(saved.steps)
-    if schedule_position(scheduler) != saved:
+    if read_steps_and_rates(scheduler) != saved:
         replayer.seek_to_step(0)
     elif saved.steps < run_step:
         scheduler.step()

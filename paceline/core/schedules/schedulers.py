@@ -1,4 +1,4 @@
-"""Saves and restores the learning-rate schedulers of wrapped optimizers, even if the schedulers are not wrapped.
+"""Finds and steps the learning-rate schedulers of wrapped optimizers, even if the schedulers are not wrapped.
 
 A scheduler refers to its optimizer, but torch has no list of an optimizer's schedulers. So this module records each
 scheduler that is created. Importing it before the script runs is enough.
@@ -21,10 +21,8 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.params.optimizers import get_hyperparameters, inner_optimizers, lists_to_tuples, load_hyperparameters
-from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.patches import patch_list
-from paceline.errors import ConfigError
-from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerProgress
+from paceline.protocol.schedule import SchedulerProgress
 
 
 class HasOptimizer(Protocol):
@@ -104,47 +102,6 @@ def find_schedulers(dist_optimizers: Sequence[HasOptimizer], extra: Sequence[Any
 def _optimizer_ids(scheduler: LRScheduler) -> set[int]:
     optimizer = getattr(scheduler, "optimizer", None)  # not set yet while the scheduler is being created
     return set(map(id, inner_optimizers(optimizer))) if isinstance(optimizer, optim.Optimizer) else set()
-
-
-def pack_scheduler_states(schedulers: Sequence[LRScheduler], tensors: TensorsByKey) -> list[tuple[str, Any]]:
-    """Returns the class and the state of each scheduler, and adds the states' tensors to ``tensors``. A state that
-    cannot be saved in a checkpoint is None."""
-    return [
-        (type(scheduler).__qualname__, _pack_scheduler(scheduler, tensors, f"schedulers.{i}"))
-        for i, scheduler in enumerate(schedulers)
-    ]
-
-
-def _pack_scheduler(scheduler: LRScheduler, tensors: TensorsByKey, key_prefix: str) -> Any:
-    new_tensors: TensorsByKey = {}
-    try:
-        packed = pack(scheduler.state_dict(), new_tensors, key_prefix)
-    except ConfigError:
-        return None
-    tensors.update(new_tensors)
-    return packed
-
-
-def load_scheduler_states(
-    schedulers: Sequence[LRScheduler], saved: Sequence[tuple[str, Any]], tensors: TensorsByKey
-) -> None:
-    """Restores the schedulers from their ``saved`` states. Skips a scheduler whose class differs from the saved one."""
-    # Match from the latest scheduler backwards: either list may begin with old ones that the script has discarded.
-    for scheduler, (name, packed_state) in zip(reversed(schedulers), reversed(saved), strict=False):
-        if packed_state is not None and name == type(scheduler).__qualname__:
-            scheduler.load_state_dict(unpack(packed_state, tensors))
-
-
-def migrate_leased_schedules(document: dict[str, Any], loader_states: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Infers the schedule positions that a checkpoint of 0.5.0 or earlier with ``--assign lease`` lacks. Its workers'
-    step counts differ within an epoch, but each finished epoch has added its length to them."""
-    for loader, saved in document.get("leased_schedules", {}).items():
-        length = saved["length"] or 0
-        start = loader_states[int(loader)]["passes"] * length - saved["num_left_out"]
-        positions = [(state or {}).get("last_epoch", -3) - start for _, state in document["schedulers"]]
-        progress = [SchedulerProgress(each) if -2 <= each <= length else UNKNOWN_PROGRESS for each in positions]
-        document = document | {"scheduler_progress": progress}
-    return document
 
 
 @contextmanager

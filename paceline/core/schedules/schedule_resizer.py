@@ -8,21 +8,30 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Protocol
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint import schedulers
-from paceline.core.checkpoint.script_setup import ResumeSetupChecker
+from paceline.core.schedules import schedulers
 from paceline.protocol.run_position import EpochProgress
 from paceline.protocol.schedule import SchedulerProgress, SchedulerSize
+
+
+class ResizeListener(Protocol):
+    """``ResumeSetupChecker`` (``checkpoint/script_setup.py``), which tells the user what a resume has changed."""
+
+    @property
+    def worker_ratio(self) -> float: ...
+
+    def warn_of_old_step_count(self, old_length: int, new_length: int) -> None: ...
+
+    def on_schedule_resized(self, scheduler: LRScheduler, old_length: int, new_length: int) -> None: ...
 
 
 class ScheduleResizer:
     """Create it before the schedulers step or get a saved state."""
 
-    def __init__(
-        self, found: Sequence[LRScheduler], loader: int, length: int, checker: ResumeSetupChecker | None
-    ) -> None:
+    def __init__(self, found: Sequence[LRScheduler], loader: int, length: int, checker: ResizeListener | None) -> None:
         self.loader = loader
         self._length = length
         self._checker = checker

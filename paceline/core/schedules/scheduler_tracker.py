@@ -7,26 +7,26 @@ or several. Other schedulers, and calls outside of batches, are left alone.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Protocol
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint import schedulers
-from paceline.core.epochs.schedule_resizer import ScheduleResizer
-from paceline.core.epochs.warm_up import finish_warm_up, take_due_steps
-from paceline.core.restart.script_restart import RunConnection
-from paceline.protocol.call_pattern import PatternProgress
+from paceline.core.schedules import schedulers
+from paceline.core.schedules.schedule_resizer import ResizeListener, ScheduleResizer
+from paceline.core.schedules.script_schedulers import ScriptSchedulers
+from paceline.core.schedules.warm_up import finish_warm_up, take_due_steps
 from paceline.protocol.run_position import EpochProgress, ScheduleSize
-from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerProgress, SchedulerSize
+from paceline.protocol.schedule import UNKNOWN_PROGRESS, PatternProgress, SchedulerProgress, SchedulerSize
 from paceline.protocol.script_loaders import ScriptLoader
+from paceline.protocol.step_units import SchedulePosition
 
 
 class ScheduleState(Protocol):
     @property
-    def schedule_start(self) -> int:
+    def schedule_start(self) -> SchedulePosition:
         """The schedule position at the start of the current epoch, or between epochs of the next one."""
 
     @property
@@ -37,13 +37,24 @@ class ScheduleState(Protocol):
         """Returns None if schedulers do not follow the run in the open loop over ``loader``."""
 
 
+class OptimizerOwner(Protocol):
+    """The worker's runtime."""
+
+    @property
+    def dist_optimizers(self) -> Sequence[schedulers.HasOptimizer]: ...
+
+    @property
+    def schedulers_frozen(self) -> bool: ...
+
+
 class SchedulerTracker:
     """Follows one training loop at a time: the first that gets a batch. ``ScriptLoopTracker`` reports the loops."""
 
-    def __init__(self, runtime: RunConnection, run: ScheduleState) -> None:
+    def __init__(self, runtime: OptimizerOwner, script_schedulers: ScriptSchedulers, run: ScheduleState) -> None:
         self._runtime = runtime
         self._run = run
-        self._progress = runtime.script_state.scheduler_progress
+        self._script_schedulers = script_schedulers
+        self._progress = script_schedulers.progress
         self._num_batches = Counter[int]()  # in the open loop over each loader
         self._loader: int | None = None
         # False until the script steps in the loop, which may also be a peek or an evaluation in training mode.
@@ -66,18 +77,26 @@ class SchedulerTracker:
         self._is_break_counted = False
         self._is_stepping = False
 
-    def describe_size(self, loader: int, record: ScriptLoader, *, has_stepped: bool, is_training: bool) -> ScheduleSize:
+    def describe_size(
+        self,
+        loader: int,
+        record: ScriptLoader,
+        listener: ResizeListener | None,
+        *,
+        has_stepped: bool,
+        is_training: bool,
+    ) -> ScheduleSize:
         newest_id = schedulers.newest_scheduler_id()
         self._newest_id_before_training = self._newest_id_before_training if has_stepped else newest_id
         is_by_length = record.is_initial_length_read and newest_id <= self._newest_id_before_training
         self._sizes[loader] = ScheduleSize(record.initial_length, is_by_length)
         if is_by_length and is_training and not self._size.length and (found := self._find_schedulers()):
             self._size = SchedulerSize(record.initial_length or 0)
-            self._resizer = ScheduleResizer(found, loader, self._size.length, self._runtime.script_state.setup_checker)
+            self._resizer = ScheduleResizer(found, loader, self._size.length, listener)
         return self._sizes[loader]
 
     def _find_schedulers(self) -> list[LRScheduler]:
-        return self._runtime.script_state.find_schedulers(self._runtime.dist_optimizers)
+        return self._script_schedulers.find(self._runtime.dist_optimizers)
 
     def start_batch(self, loader: int, num_before_restart: int, *, is_prefetched: bool) -> None:
         """``num_before_restart``: earlier batches of this loop that the script's variables count. ``is_prefetched``:
@@ -117,7 +136,7 @@ class SchedulerTracker:
             if is_due:
                 self._follow(scheduler, target)
 
-    def _patch_schedulers(self, position: int, size: ScheduleSize) -> None:
+    def _patch_schedulers(self, position: SchedulePosition, size: ScheduleSize) -> None:
         """``position``: where new schedulers begin."""
         self._stop_following()  # also frees the schedulers that the script has dropped
         self._newest_scheduler_id = schedulers.newest_scheduler_id()
@@ -130,14 +149,16 @@ class SchedulerTracker:
     def _find_schedulers_without_metric(self) -> list[LRScheduler]:
         return [*filter(schedulers.can_step_without_metric, schedulers.top_level_schedulers(self._find_schedulers()))]
 
-    def _init_progress(self, scheduler: LRScheduler, position: int, epoch_start: int, size: ScheduleSize) -> None:
+    def _init_progress(
+        self, scheduler: LRScheduler, position: SchedulePosition, epoch_start: SchedulePosition, size: ScheduleSize
+    ) -> None:
         progress = self._progress.setdefault(scheduler, SchedulerProgress(position, is_warm_up=True, size=self._size))
         if size.is_by_length and size.initial_length and not progress.is_per_batch:
             steps = int(getattr(scheduler, "last_epoch", 0))
             periodic = progress.periodic or PatternProgress(epoch_start, steps, steps, 0)
             self._progress[scheduler] = progress._replace(periodic=periodic._replace(length=size.initial_length))
 
-    def init_progress_after_empty_epoch(self, loader: int, epoch_start: int) -> None:
+    def init_progress_after_empty_epoch(self, loader: int, epoch_start: SchedulePosition) -> None:
         """If this worker got no batch in the epoch, tracks new schedulers from its start so that they catch up."""
         if not self._had_real_batch and epoch_start < self._run.schedule_start:
             for scheduler in self._find_schedulers_without_metric():
@@ -161,7 +182,7 @@ class SchedulerTracker:
         periodic = progress.periodic and progress.periodic.after_batch(position)
         return self._answer_call(scheduler, progress._replace(periodic=periodic), position)
 
-    def _answer_call(self, scheduler: LRScheduler, progress: SchedulerProgress, position: int) -> bool:
+    def _answer_call(self, scheduler: LRScheduler, progress: SchedulerProgress, position: SchedulePosition) -> bool:
         if self._runtime.schedulers_frozen:  # a resumed run will train on this batch
             self._progress[scheduler] = progress._replace(periodic=self._progress[scheduler].periodic)
         elif progress.is_stepped_by_run:
@@ -179,7 +200,7 @@ class SchedulerTracker:
                 self._progress[scheduler] = skipped._replace(periodic=progress.periodic)
         self._has_trained_in_loop = True
 
-    def _follow(self, scheduler: LRScheduler, position: int) -> None:
+    def _follow(self, scheduler: LRScheduler, position: SchedulePosition) -> None:
         progress = self._progress.get(scheduler, UNKNOWN_PROGRESS).at_position(position)
         self._progress[scheduler] = progress
         if (num_due := progress.count_due_steps(position)) or (progress.is_warm_up and progress.call_lag > 0):
@@ -287,7 +308,7 @@ class SchedulerTracker:
                     self._step(scheduler, partial(resizer.resize, scheduler, progress, size))
         self._end_periodic_epochs(self._run.schedule_start)
 
-    def _end_periodic_epochs(self, end: int) -> None:
+    def _end_periodic_epochs(self, end: SchedulePosition) -> None:
         for scheduler, progress in list(self._progress.items()):
             if (periodic := progress.periodic) is not None:
                 recorded = schedulers.replayable_schedulers(self._find_schedulers())[::-1]

@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from paceline.protocol.call_pattern import PatternProgress
+from paceline.protocol.schedule import PatternProgress
 
 # Whether the script calls its scheduler at batch i of n in the epoch, which is batch ``total`` of all epochs.
 SCRIPTS = {

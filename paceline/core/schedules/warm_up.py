@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint.schedulers import prepare_undo, step_scheduler
+from paceline.core.schedules.schedulers import prepare_undo, step_scheduler
 from paceline.protocol.schedule import SchedulerProgress
 
 _TOLERANCE = 1e-6  # relative; some schedulers reach their peak by many multiplications
