@@ -12,6 +12,7 @@ from typing import Protocol
 from paceline.protocol.messages import NonNegativeInt
 from paceline.protocol.parting_sums import PartingSum
 from paceline.protocol.run_position import ScheduleSize
+from paceline.protocol.schedule import SchedulerCount
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
@@ -30,8 +31,11 @@ class LoopNotifications(Protocol):
     def append_to_stream_log(self, loader: NonNegativeInt, entries: list[StreamLogEntry]) -> None:
         """Appends entries to the stream log (``stream_log.py``). Does nothing if this loader's loop has no log."""
 
-    def on_batch(self, loader: NonNegativeInt, samples: NonNegativeInt) -> None:
-        """Reports that the loader is handing the script a batch of ``samples`` samples."""
+    def on_batch(
+        self, loader: NonNegativeInt, samples: NonNegativeInt, scheduler_counts: tuple[SchedulerCount, ...] = ()
+    ) -> None:
+        """Reports that the loader is handing the script a batch of ``samples`` samples. ``scheduler_counts``: for the
+        worker's restart record."""
 
     def report_prefetched_samples(
         self, loader: NonNegativeInt, samples: NonNegativeInt, prefetched: NonNegativeInt
@@ -90,7 +94,11 @@ class LoopCalls(LoopNotifications, Protocol):
         begins a loop over the loader, in place of ``begin_loop``."""
 
     def wait_for_more_batches(
-        self, loader: NonNegativeInt, can_end_early: bool = False, is_early: bool = False
+        self,
+        loader: NonNegativeInt,
+        can_end_early: bool = False,
+        is_early: bool = False,
+        scheduler_counts: tuple[SchedulerCount, ...] = (),
     ) -> bool:
         """Waits at the end of this worker's shard of an epoch. Returns whether it must read batches that other workers
         have not finished.

@@ -169,7 +169,6 @@ class Host:
         self.stored_steps: dict[int, Any] = {}
         # A record counts only once its header is written, so its words take no turns.
         self.record_words = memoryview(bytearray(8 * worker_records.words_needed(workers))).cast("Q")
-        self.kept_number_words = memoryview(bytearray(8 * worker_records.words_needed(workers))).cast("Q")
         self.ledgers = [Segment(scheduler, {"ledger": lease_table_words(workers)}, alone=True) for _ in range(LOADERS)]
 
     def break_groups(self) -> None:
@@ -189,7 +188,6 @@ class SimulatedRunState(RunState):
         self._bind_memory(words, host.run_state_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
         self.usable_cores = 0
         self.worker_records = worker_records.WorkerRecords(self.worker_record_headers, host.record_words)
-        self.kept_numbers = worker_records.WorkerRecords(self._kept_number_headers, host.kept_number_words)
         start = self.layout["sharding_ids"].start
         self.sharding_ids = self.journal.journaled_view(0, start, start + LOADERS * NUM_STORED_EPOCHS)
         self.sharding_state = ShardingState(

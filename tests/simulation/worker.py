@@ -107,8 +107,8 @@ class SimulatedWorkerProcess:
         runtime = LocalRuntime(context)
         worker = Worker(runtime)
         if not plan.has_scheduler:  # then the script has no counters to restore after a death
-            record: Any = runtime.components.script_counters
-            record.write_counter_record = lambda *_: None
+            record: Any = runtime.components.restart_recorder
+            record.before_batch = lambda *_: None
         model: Any = SimpleNamespace(parameters=tuple, training=True)
         worker.register_models([model])
         dist_optimizer = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from paceline.core.epochs.state_restorer import _MIN_EARLY_COPY_BYTES
-from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.process.referenced_files import MAX_FILE_BYTES
+from paceline.protocol.restart_record import MAX_NUMBERS_BYTES
 from tests.support.processes.runner import Runner
 from tests.support.thresholds.runs import TIMEOUT_S, format_hosts, start_hosts
 from tests.support.thresholds.sizes import FACTORS
@@ -46,7 +46,7 @@ _NUMBER_BYTES = 18  # in a record, with its name
 @pytest.mark.parametrize("side", ["below", "above"])
 def test_kept_numbers_and_edited_text_reach_replacement(side: str, runner: Runner) -> None:
     runner.write("text.txt", "a" * (MAX_FILE_BYTES + (side == "above")))
-    num_kept = int(FACTORS[side] * MAX_RECORD_BYTES / _NUMBER_BYTES)
+    num_kept = int(FACTORS[side] * MAX_NUMBERS_BYTES / _NUMBER_BYTES)
     ended = runner.run(KEEPING_SCRIPT, "--workers", "2", args=[str(num_kept)])
     assert (ended.code, (runner.cwd / "killed").is_symlink()) == (0, True), ended.err
     first, second = (json.loads((runner.cwd / f"result-{rank}.json").read_text()) for rank in range(2))

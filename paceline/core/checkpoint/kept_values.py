@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 
 from paceline.core.params.packing import pack
-
-NumbersByName = dict[str, bool | int | float | None]  # None: not computed yet, such as a best loss
+from paceline.protocol.restart_record import NumbersByName
 
 
 class Values(SimpleNamespace):

@@ -2,7 +2,7 @@
 
 The state consists of the models' buffers, the objects passed to ``run.keep``, and schedulers such as
 ``ReduceLROnPlateau``. Numbers in ``run.keep`` and schedulers that only count steps are restored from more recent
-records (``restart/kept_numbers.py``, ``restart/script_counters.py``).
+restart record (``protocol/restart_record.py``).
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.loader_progress import LoopPhase
 from paceline.protocol.position import POSITION_KEY
 from paceline.protocol.run_position import EpochProgress
-from paceline.protocol.schedule import PatternProgress
+from paceline.protocol.schedule import PatternProgress, SchedulerCount
 from paceline.protocol.sharding import PendingJoin
 from paceline.protocol.step_units import SchedulePosition
 from paceline.protocol.sync_steps import UNSYNCED
@@ -89,7 +89,7 @@ class BatchTracker:
 
     @property
     def peer_patterns(self) -> list[PatternProgress | None]:
-        return self._components.script_counters.merge_scheduler_call_patterns(self.schedule_start)
+        return self._components.restart_recorder.merge_scheduler_call_patterns(self.schedule_start)
 
     def schedule_progress(self, loader: int) -> EpochProgress | None:
         return self._components.schedule.progress(loader)
@@ -249,7 +249,7 @@ class BatchTracker:
         )
         return [loader for loader in loaders if self._loaders[loader].is_second]
 
-    def on_batch(self, loader: int, samples: int) -> None:
+    def on_batch(self, loader: int, samples: int, scheduler_counts: tuple[SchedulerCount, ...] = ()) -> None:
         record = self._loaders[loader]
         self._components.schedule.on_batch(loader)
         if not record.is_second:
@@ -257,7 +257,7 @@ class BatchTracker:
                 self._evaluations.forget_loops()
                 epoch_id, count = record.position
                 count -= record.num_prefetched
-                self._components.script_counters.write_counter_record((epoch_id, max(count, 1)))
+                self._components.restart_recorder.before_batch(scheduler_counts, (epoch_id, max(count, 1)))
                 if count == 1:
                     self._context.notify_waiters()  # see ``LeftoverBarrier.wait_for_scheduler_calls``
             self._fast_forward.clear_restore_callback()

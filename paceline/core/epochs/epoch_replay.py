@@ -59,7 +59,7 @@ class EpochReplay:
             self._components.schedule.after_epoch(loader, self._fast_forward.num_replayed_epochs(loader) - 1)
             if not (is_skipped or self._fast_forward.has_epochs_to_replay or self._fast_forward.is_added_worker):
                 self._membership.state_restorer.restore_state_after_last_replayed_epoch()
-            self._components.script_counters.save_hyperparams_after_replay()
+            self._components.schedule_restorer.save_hyperparams_after_replay()
             self._components.loaders.reset_counts(self._components.progress.num_finished_epochs)
             if self._fast_forward.has_latest_parameters and not self._fast_forward.has_epochs_to_replay:
                 self._fast_forward.discard_script_param_changes()

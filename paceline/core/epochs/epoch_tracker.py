@@ -366,7 +366,7 @@ class EpochTracker:
             return
         if self._is_last_epoch:
             self.leftover_barrier.wait_before_joining()
-        self._components.script_counters.restore_schedulers_after_epoch()
+        self._components.schedule_restorer.restore_schedulers_after_epoch()
         # Behind a slow link, a worker that copies after each epoch might never catch up.
         if self._is_last_epoch or self._components.checkpointer.script_state.is_script_on_this_host:
             fast_forward.discard_script_param_changes()
@@ -518,7 +518,7 @@ class EpochTracker:
         if is_leased:
             # If a restarted script has reached ``break`` in its replay, the batch that it has read is still untrained.
             had_real_batch = record.loop.batch_count_at_last_batch > record.loop.batch_count_at_start
-            self._components.script_counters.mark_last_batch_unused(loader)
+            self._components.restart_recorder.mark_last_batch_unused(loader)
             self._components.leases[loader].release_leases(
                 trained=trained and had_real_batch, is_finished=self._termination.finished
             )

@@ -122,7 +122,7 @@ class LeftoverBarrier:
         deadline_s = time.monotonic() + STEP_START_TIMEOUT_S
 
         def poll() -> Waiting | None:
-            is_known = self._components.script_counters.are_calls_after_loop_known(
+            is_known = self._components.restart_recorder.are_calls_after_loop_known(
                 self._components.schedule.epoch_start
             )
             has_peer = sum(state == ALIVE for state in run_state.worker_state[: run_state.rank_limit]) > 1

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -128,6 +129,7 @@ class ScriptLoopTracker:
         self._runtime = runtime
         self._master_weights = master_weights
         self._schedulers = SchedulerTracker(runtime, runtime.script_state.schedulers, loop_state)
+        self._read_scheduler_counts = partial(runtime.script_state.schedulers.read_counts, runtime.dist_optimizers)
         self.loop_calls = runtime.loop_calls
         self._loop_state = loop_state
         self._dist_optimizers = runtime.dist_optimizers
@@ -284,7 +286,7 @@ class ScriptLoopTracker:
         if position.is_read_first:
             self.script_variables.record_held_batch(loader)
         if samples:
-            self.loop_calls.on_batch(loader, samples)
+            self.loop_calls.on_batch(loader, samples, self._read_scheduler_counts())
 
     def start_loop(self, loader: int, length: int | None) -> bool:
         record = self.loaders[loader]
@@ -393,7 +395,7 @@ class ScriptLoopTracker:
             0 if restorer is None else restorer.num_batches_before_restart,
             is_prefetched=bool(self.prefetch_tracker.num_prefetched(loader)),
         )
-        self.loop_calls.on_batch(loader, samples)
+        self.loop_calls.on_batch(loader, samples, self._read_scheduler_counts())
 
     def on_step_boundary(self, loader: int, *, can_reread: bool) -> None:
         if self.loaders.is_second_loader(loader):
@@ -457,7 +459,9 @@ class ScriptLoopTracker:
         if self._loop_state.pending_join is not None:
             self.script_variables.save_snapshot_for_joining_worker(loader)
         with self._allow_overwriting_weights():
-            has_more = self.loop_calls.wait_for_more_batches(loader, can_end_early, is_early)
+            has_more = self.loop_calls.wait_for_more_batches(
+                loader, can_end_early, is_early, self._read_scheduler_counts()
+            )
         self.loaders[loader].num_batches_to_skip = 0  # batches taken over from other workers are never skipped
         return has_more
 

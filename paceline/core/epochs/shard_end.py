@@ -12,6 +12,7 @@ from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.positions.data_position import make_epoch_id
 from paceline.protocol import messages
 from paceline.protocol.join_rules import check_joiners_have_asked
+from paceline.protocol.schedule import SchedulerCount
 from paceline.protocol.sharding import ALL_BATCHES, WORKER_JOINED
 
 
@@ -32,14 +33,20 @@ class ShardEndWaiter:
         pace = self._context.job.pace
         self._serves_new_owners_at_once = pace.is_synchronous or not pace.sends_gradients
 
-    def wait_for_more_batches(self, loader: int, can_end_early: bool = False, is_early: bool = False) -> bool:
+    def wait_for_more_batches(
+        self,
+        loader: int,
+        can_end_early: bool = False,
+        is_early: bool = False,
+        scheduler_counts: tuple[SchedulerCount, ...] = (),
+    ) -> bool:
         self._epoch_barrier.has_waited_for_peers = False
         record = self._components.loaders[loader]
         sharding = record.shard.sharding
         if record.is_second:
             return False
         if record.loop.in_training_mode and not self._components.fast_forward.is_restore_pending:
-            self._components.script_counters.write_counter_record()
+            self._components.restart_recorder.before_batch(scheduler_counts)
         is_trained = (
             self._components.progress.num_worker_steps > record.loop.step_count_at_start
             or self._epoch_barrier.is_training_loader(loader)

@@ -146,20 +146,20 @@ class ScriptStateRestorer:
     def copy_peer_state(self, *, defer: bool) -> None:
         """Copies another worker's schedulers and hyper-parameters. Loads them now, or before the next batch if
         ``defer``."""
-        counters = self._components.script_counters
+        schedules = self._components.schedule_restorer
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
         state = self._request_peer_state() if is_restored else self._request_or_read_state()
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
-        omitted = WITHOUT_SCHEDULE if state is None or (is_misplaced and counters.can_restore_schedule) else {}
+        omitted = WITHOUT_SCHEDULE if state is None or (is_misplaced and schedules.can_restore_schedule) else {}
         if state is None and not is_restored:
             self._warn_of_objects(_state_lost_warning)
         elif state is not None and is_misplaced and self._progress.script_position.is_training:
             others = ["schedulers"] if state[0]["schedulers"] and not omitted else []
             self._warn_of_objects(_other_position_warning, others)
         load = None if state is None else partial(self.transfer.load_state, self._with_own_numbers(state), omitted)
-        restore = partial(counters.restore, load, loads_schedule=not omitted)
+        restore = partial(schedules.restore, load, loads_schedule=not omitted)
         if not defer:
             restore()
             return
@@ -169,7 +169,8 @@ class ScriptStateRestorer:
 
     def _with_own_numbers(self, state: SavedWorkerState) -> SavedWorkerState:
         """Puts in the checkpoint's numbers of ``run.keep``, if this rank has died before its first batch since."""
-        has_died = self._run_state.num_deaths[self._rank] and not self._run_state.kept_numbers.read(self._rank)
+        recorder = self._components.restart_recorder
+        has_died = self._run_state.num_deaths[self._rank] and recorder.read(self._rank).kept_numbers is None
         is_needed = has_died and state[0].get("values") and not self._context.job.batches_per_step
         saved = self._read_checkpoint(allows_later_steps=True) if is_needed else None
         if saved is None or not (saved[2] and self._is_at_position_of(saved)):
@@ -232,7 +233,7 @@ class ScriptStateRestorer:
         position = self._progress.script_position
         self._progress.script_position = TrainingPosition(self._progress.num_finished_epochs - 1, TRAINING_LOOP)
         self._load_checkpoint_early()
-        self._components.script_counters.restore_schedulers_after_epoch()
+        self._components.schedule_restorer.restore_schedulers_after_epoch()
         self._progress.script_position = position
 
     def _load_checkpoint_early(self) -> None:
@@ -313,7 +314,7 @@ class ScriptStateRestorer:
                 break
         state = peer_state or self._read_checkpoint()
         load = partial(self.transfer.load_state, state) if state and self._is_at_position_of(state) else None
-        if not self._components.script_counters.advance_to_run_step(position, load):
+        if not self._components.schedule_restorer.advance_to_run_step(position, load):
             gradients.warn_once("schedule", determinism_errors.lr_schedule_lost_warning())
         gradients.load_latest_buffers()
         self.has_stale_script_state = False

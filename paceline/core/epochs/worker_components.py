@@ -16,7 +16,8 @@ from paceline.core.positions.schedule_position import RunSchedule
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.restart.reconciler import DeadWorkerReconciler
-from paceline.core.restart.script_counters import ScriptCounters
+from paceline.core.restart.restart_recorder import RestartRecorder
+from paceline.core.restart.schedule_restorer import ScheduleRestorer
 from paceline.core.restart.stored_variables import VariableSnapshotStore
 from paceline.core.steps.collectives import Collectives
 from paceline.core.steps.termination import TrainingTermination
@@ -49,14 +50,23 @@ class WorkerComponents:
         self.collectives = collectives
         self.fast_forward = FastForward(context, self.dist_optimizers, is_joiner=not self.collectives.has_joined_run)
         self.progress = WorkerProgress(context, self.dist_optimizers)
-        self.script_counters = ScriptCounters(
-            context, self.dist_optimizers, self.progress, self.fast_forward, script_state, self.leases
+        self.restart_recorder = RestartRecorder(
+            context, self.dist_optimizers, self.progress, self.fast_forward, self.leases
+        )
+        self.schedule_restorer = ScheduleRestorer(
+            context,
+            self.dist_optimizers,
+            self.progress,
+            self.fast_forward,
+            script_state,
+            self.leases,
+            self.restart_recorder,
         )
         self.batch_gradients = BatchGradients(context, self.dist_optimizers) if context.job.batches_per_step else None
         self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)
         self.schedule = RunSchedule(context, self.loaders, self.leases, self.reconciler.commit_all_data_positions)
         self.stored_variables = VariableSnapshotStore(
-            context, self.fast_forward, self.progress, self.reconciler, self.leases, self.loaders
+            context, self.fast_forward, self.progress, self.reconciler, self.leases, self.loaders, self.restart_recorder
         )
         self.checkpointer = WorkerCheckpointer(
             context,

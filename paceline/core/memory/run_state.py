@@ -178,7 +178,6 @@ class RunState(TrackedRunState):
     trained_samples = _journaled_array_field()
     # Sequence number and length of the worker's latest record (core/memory/worker_records.py).
     worker_record_headers = _shared_array_field()
-    _kept_number_headers = _shared_array_field()
     _host_name_headers = _shared_array_field()
     deaths_at_connection = _shared_array_field()  # ``num_deaths`` when a worker last connected to this rank's proxy
     is_kill_reported = _shared_array_field()  # 1: the launcher knows which signal has ended that worker
@@ -266,7 +265,6 @@ class RunState(TrackedRunState):
 
     secret_log_words = _shared_array_field(SECRET_LOG_WORDS)
     _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
-    _kept_number_words = _shared_array_field(lambda workers, _: words_needed(workers))
     _host_name_words = _shared_array_field(lambda workers, _: words_needed(workers))
     _evaluation_words = _shared_array_field(lambda workers, _: EvaluationTable.words_needed(workers))
     _early_stopping_words = _journaled_array_field(STOP_STATS_WORDS)
@@ -297,7 +295,6 @@ class RunState(TrackedRunState):
         self.participant_tracker = ParticipantTracker(self)
         self.early_stopping_stats = EarlyStoppingStats(self._early_stopping_words)
         self.worker_records = WorkerRecords(self.worker_record_headers, self._worker_record_words)
-        self.kept_numbers = WorkerRecords(self._kept_number_headers, self._kept_number_words)
         self._host_names = WorkerRecords(self._host_name_headers, self._host_name_words)
         self.evaluation_table = EvaluationTable(self._evaluation_words, self.num_deaths, workers)
         self.sharding_state = ShardingState(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-_RECORD_WORDS = 256  # size of a record's buffer in 64-bit words; each worker alternates between two buffers
+_RECORD_WORDS = 512  # size of a record's buffer in 64-bit words; each worker alternates between two buffers
 MAX_RECORD_BYTES = 8 * _RECORD_WORDS
 
 

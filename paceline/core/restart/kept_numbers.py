@@ -10,21 +10,14 @@ from collections.abc import Callable
 
 import msgspec
 
-from paceline.core.checkpoint.kept_values import KeptValues, NumbersByName
-from paceline.core.memory.worker_records import MAX_RECORD_BYTES
+from paceline.core.checkpoint.kept_values import KeptValues
 from paceline.core.restart.stored_variables import REPLACED, VariableSnapshotCalls
 from paceline.errors import format_names, format_warning
+from paceline.protocol.restart_record import MAX_NUMBERS_BYTES, NumbersByName, RestartRecord
 
 _NO_RECORD_REASON = "the crashed worker has left no record of them, so they may be another worker's"
 _NO_SNAPSHOT_REASON = "the last step may be missing, since there is no snapshot of the variables to replay it from"
 _REPLAYED_REASON = "the last batches before the interruption were computed again, with newer weights or other data"
-
-
-class NumbersRecord(msgspec.Struct, array_like=True, frozen=True):
-    loader: int
-    epoch: int
-    num_batches: int  # that the script had received in its loop; 0 if a replay must not load this record
-    numbers: NumbersByName
 
 
 class KeptNumbers:
@@ -40,11 +33,12 @@ class KeptNumbers:
         self._are_shared = are_shared
         self._loaders_before_first_batch = set[int]()
         self._is_behind = calls.restart_reason == REPLACED  # until the first real batch
-        stored = calls.load_kept_numbers() if self._is_behind else None
-        self._has_initial_numbers = stored == b""
+        record = calls.load_restart_record() if self._is_behind else RestartRecord()
+        self._has_initial_numbers = record.kept_numbers is None
         self._before_join: NumbersByName = {}
-        self._record = msgspec.msgpack.decode(stored, type=NumbersRecord) if stored else None
-        self._is_before_record = self._record is not None
+        self._position = record.kept_position  # of the latest record
+        self._recorded_numbers = record.kept_numbers or {}  # the predecessor's
+        self._is_before_record = self._position is not None
         self._restored: NumbersByName = {}  # without the changes by dummy or replayed batches
         self._reason = _NO_RECORD_REASON  # why the numbers in ``_uncertain_names`` may be wrong
         self._uncertain_names: list[str] = []
@@ -52,13 +46,12 @@ class KeptNumbers:
     def record(self, loader: int, epoch: int, num_batches: int) -> None:
         """Call it when all batches that the script has received count as trained on."""
         if not self._is_behind and (numbers := self._values.read_numbers()):
-            self._record = NumbersRecord(loader, epoch, 0 if self._are_shared else num_batches, numbers)
-            if len(encoded := msgspec.msgpack.encode(self._record)) > MAX_RECORD_BYTES:
-                encoded = msgspec.msgpack.encode(NumbersRecord(loader, epoch, 0, {}))
-            self._calls.save_kept_numbers(encoded)
+            is_too_large = len(msgspec.msgpack.encode(numbers)) > MAX_NUMBERS_BYTES
+            self._position = loader, epoch, 0 if self._are_shared or is_too_large else num_batches
+            self._calls.save_kept_numbers(self._position, {} if is_too_large else numbers)
 
     def _is_training_loader(self, loader: int) -> bool:
-        return self._record is None or self._record.loader == loader
+        return self._position is None or self._position[0] == loader
 
     def before_loop(self) -> None:
         """Called before the worker may join the run, and so copy another worker's state."""
@@ -70,18 +63,16 @@ class KeptNumbers:
 
     def begin_from_scratch(self) -> None:
         """Keeps the script's own numbers, since this rank has never trained."""
-        if self._record is None and not (self._are_shared or self._values.own_names):
+        if self._position is None and not (self._are_shared or self._values.own_names):
             self.load_snapshot(self._before_join)
 
     def begin_loop(self, loader: int, *, is_real: bool) -> None:
         self._loaders_before_first_batch.add(loader)
-        record = self._record if self._is_before_record else None
-        if record is not None and (
-            is_real or (loader == record.loader and self._calls.current_epoch(loader) >= record.epoch)
-        ):
+        position = self._position if self._is_before_record else None
+        if position and (is_real or (loader == position[0] and self._calls.current_epoch(loader) >= position[1])):
             self._is_before_record = False
-            self._load(record.numbers, are_own=not self._are_shared)
-            self._reason = _NO_SNAPSHOT_REASON if record.numbers else _NO_RECORD_REASON
+            self._load(self._recorded_numbers, are_own=not self._are_shared)
+            self._reason = _NO_SNAPSHOT_REASON if self._recorded_numbers else _NO_RECORD_REASON
         elif self._values.own_names and self._is_training_loader(loader):
             self._restored = self._values.read_numbers()
 
@@ -92,11 +83,9 @@ class KeptNumbers:
 
     def load_record_at(self, loader: int, epoch: int, num_batches: int) -> bool:
         """Loads the record if it is from this position of a replay, and returns True then."""
-        record = self._record if self._is_behind and num_batches else None
-        if record is None or (record.loader, record.epoch, record.num_batches) != (loader, epoch, num_batches):
-            return False
-        self._load(record.numbers)
-        return True
+        if is_here := self._is_behind and num_batches > 0 and self._position == (loader, epoch, num_batches):
+            self._load(self._recorded_numbers)
+        return is_here
 
     def end_replay(self, *counts: int) -> None:
         """``counts``: the batches and steps that were replayed since the last load. A counter of them is exact."""

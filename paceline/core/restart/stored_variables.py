@@ -23,7 +23,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.restart.reconciler import DeadWorkerReconciler
-from paceline.core.restart.script_counters import epochs_finished_at_last_batch
+from paceline.core.restart.restart_recorder import RestartRecorder
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import SnapshotHeader
@@ -31,6 +31,7 @@ from paceline.errors import HostError, format_warning
 from paceline.protocol import messages
 from paceline.protocol.join_rules import workers_awaiting_script_state
 from paceline.protocol.loader_progress import LoaderTable
+from paceline.protocol.restart_record import BatchPosition, NumbersByName, RestartRecord
 from paceline.protocol.sync_steps import EXITED
 
 REPLACED = "replaced"
@@ -38,7 +39,6 @@ ADDED = "added"
 RESUMED = "resumed"
 _PEER_TIMEOUT_S = 60.0
 _POLL_INTERVAL_S = 0.005
-_DROPPED_NUMBERS = b"-"  # in place of a record of ``kept_numbers.py``
 
 
 class VariableSnapshotCalls(Protocol):
@@ -54,11 +54,9 @@ class VariableSnapshotCalls(Protocol):
     def load_variables(self, rank: int) -> bytes:
         """Returns the latest snapshot of worker ``rank``; empty bytes if there is none."""
 
-    def save_kept_numbers(self, record: bytes) -> None: ...
+    def save_kept_numbers(self, position: BatchPosition, numbers: NumbersByName) -> None: ...
 
-    def load_kept_numbers(self) -> bytes | None:
-        """Returns this rank's last record. Without one: empty bytes if the rank began with the script's own values,
-        None if with a checkpoint's or another worker's."""
+    def load_restart_record(self) -> RestartRecord: ...
 
     def current_epoch(self, loader: int) -> int:
         """Returns how many epochs over ``loader`` the script has finished or replayed."""
@@ -96,6 +94,7 @@ class VariableSnapshotStore:
         reconciler: DeadWorkerReconciler,
         leases: Mapping[int, WorkerLeases],
         loaders: LoaderTable,
+        recorder: RestartRecorder,
     ) -> None:
         self._context = context
         self._run_state = context.run_state
@@ -112,8 +111,9 @@ class VariableSnapshotStore:
             RESUMED: fast_forward.resume_checkpoint is not None,
         }
         self.restart_reason = next((kind for kind, applies in kinds.items() if applies), REPLACED)
-        if self.restart_reason == ADDED and self.load_kept_numbers():
-            self.save_kept_numbers(_DROPPED_NUMBERS)  # drops those of an earlier worker with this rank
+        self._recorder = recorder
+        self.save_kept_numbers = recorder.save_kept_numbers
+        self.load_restart_record = recorder.load_restart_record
         self._snapshot_path = variable_files.snapshot_path(context.directory, context.rank)
         # Header of the snapshot file that the replaced process left.
         self._predecessor_snapshot_header: SnapshotHeader | None = None
@@ -227,14 +227,6 @@ class VariableSnapshotStore:
                 self._fast_forward.record_started_epoch(header.epoch_id)
         return bytes(stored[1])
 
-    def save_kept_numbers(self, record: bytes) -> None:
-        self._run_state.kept_numbers.write(self._rank, record)
-
-    def load_kept_numbers(self) -> bytes | None:
-        stored = self._run_state.kept_numbers.read(self._rank)
-        is_original = self._context.resume_checkpoint is None and self._rank < self._context.job.workers
-        return None if stored == _DROPPED_NUMBERS or not (stored or is_original) else stored
-
     def current_epoch(self, loader: int) -> int:
         fast_forward = self._fast_forward
         return fast_forward.num_replayed_epochs(loader) if fast_forward.are_steps_ignored else self.get_epoch(loader)
@@ -281,7 +273,7 @@ class VariableSnapshotStore:
                 w
                 for w in peers
                 if not run_state.worker_state[w]
-                and epochs_finished_at_last_batch(run_state, w) < self._progress.num_finished_epochs
+                and self._recorder.read(w).num_finished_epochs < self._progress.num_finished_epochs
             ]
             for peer in peers:
                 stored = variable_files.read_snapshot(variable_files.snapshot_path(self._context.directory, peer))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
+from weakref import ref
 
 import msgspec
 from torch.optim.lr_scheduler import LRScheduler
@@ -14,10 +15,11 @@ from paceline.core.schedules.schedulers import (
     SchedulerMap,
     SchedulerReplayer,
     find_schedulers,
+    newest_scheduler_id,
     replayable_schedulers,
 )
 from paceline.errors import ConfigError
-from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerProgress, SchedulerSeek
+from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerCount, SchedulerProgress, SchedulerSeek
 
 
 class ScriptSchedulers:
@@ -26,11 +28,22 @@ class ScriptSchedulers:
     def __init__(self, kept_objects: Sequence[Any] = ()) -> None:
         self._kept_objects = kept_objects
         self._replayers: list[SchedulerReplayer] | None = None
+        self._counted: list[ref[LRScheduler]] = []
+        self._counted_key: object = None  # changes when ``_counted`` may lack a scheduler
         self.progress = SchedulerMap[SchedulerProgress]()
 
     def find(self, dist_optimizers: Sequence[HasOptimizer]) -> list[LRScheduler]:
         """Returns the schedulers in the order of their creation."""
         return find_schedulers(dist_optimizers, self._kept_objects)
+
+    def read_counts(self, dist_optimizers: Sequence[HasOptimizer]) -> tuple[SchedulerCount, ...]:
+        """Returns the counts that ``seek`` can restore. It is called before every batch."""
+        key = newest_scheduler_id(), len(self._kept_objects), [id(each.optimizer) for each in dist_optimizers]
+        if key != self._counted_key:
+            self._counted_key = key
+            self._counted = [*map(ref, replayable_schedulers(self.find(dist_optimizers)))]
+        alive = [each for reference in self._counted if (each := reference()) is not None]
+        return tuple([SchedulerCount(each.last_epoch, self.progress.get(each)) for each in alive])
 
     def pack_states(self, dist_optimizers: Sequence[HasOptimizer], tensors: TensorsByKey) -> dict[str, Any]:
         """Adds the states' tensors to ``tensors``. A state that cannot be saved in a checkpoint is None."""

@@ -9,7 +9,6 @@ import torch
 from paceline.core.checkpoint.script_state import VARIABLES_KEY
 from paceline.core.data.load_balancing import SizesAndStop
 from paceline.core.data.loader_iterator import LeaseSource
-from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.params.packing import bytes_to_tensor
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -87,7 +86,8 @@ class ProxyEpochHandler:
         self._loaders_past_replay: set[int] = set()
         self.num_missed_batches = runtime.variable_calls.num_batches_since_snapshot
         self.forbid_replay = runtime.variable_calls.forbid_replay
-        self.load_kept_numbers = runtime.variable_calls.load_kept_numbers
+        self.save_kept_numbers = runtime.variable_calls.save_kept_numbers
+        self.load_restart_record = runtime.variable_calls.load_restart_record
         self.set_muted = runtime.variable_calls.set_replay_muted
 
     def handle_loop_call(self, call: RpcCall) -> Any:
@@ -164,9 +164,6 @@ class ProxyEpochHandler:
 
     def allow_replay(self, loader: int, num_ahead: int) -> None:
         self._runtime.variable_calls.allow_replay(self._validate_loader_index(loader), num_ahead)
-
-    def save_kept_numbers(self, record: bytes) -> None:
-        self._runtime.variable_calls.save_kept_numbers(record[:MAX_RECORD_BYTES])
 
     def _validate_loader_index(self, loader: Any) -> int:
         if not 0 <= loader < self._epoch_tracker.loaders.num_wrapped:

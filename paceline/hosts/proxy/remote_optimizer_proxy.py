@@ -37,7 +37,6 @@ from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import OptimizerCalls, OptimizerDescription, PushedGradientsInfo
-from paceline.protocol.schedule import SchedulerCount
 
 
 class ProxyOptimizerHandler(OptimizerCalls):
@@ -164,9 +163,6 @@ class ProxyOptimizerHandler(OptimizerCalls):
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
         self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
-
-    def report_scheduler_steps(self, counts: list[SchedulerCount]) -> None:
-        self._runtime.components.script_counters.remote_scheduler_steps = counts
 
     def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
         self._get_optimizer(dist_optimizer).route.peer_bytes += size_bytes

@@ -34,7 +34,6 @@ from paceline.core.params.flat_layout import build_layout, checksum, trainable_p
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.process import table_scalings
 from paceline.core.restart.epoch_hashes import params_fingerprint
-from paceline.core.schedules.schedulers import replayable_schedulers
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.scalar_allreduce import ReduceRequest
@@ -91,7 +90,7 @@ class RemoteRuntime:
         self._training_loader_indices: set[int] = set()
         self._compute_time_s = 0.0  # how long the script has computed before the current step
         self._has_left_loop = False  # True from a ``break`` until the next step
-        self._reported_scheduler_steps: list[SchedulerCount] = []
+        self._scheduler_counts: tuple[SchedulerCount, ...] = ()
         notifications = self.client.notification_stub
         self.show_notice = notifications.show_notice
         self.on_zero_grad = notifications.on_zero_grad
@@ -402,7 +401,11 @@ class RemoteRuntime:
             self.client.status.is_checkpoint_due or self.client.is_notification_queue_full
         )
         if call.is_call_to(RpcMethods.on_batch, RpcMethods.wait_for_more_batches):
-            is_due = self._report_scheduler_steps()
+            # A replacement could not derive a new scheduler's count from an earlier call.
+            before = self._scheduler_counts
+            self._scheduler_counts = call.scheduler_counts
+            pairs = zip(before, call.scheduler_counts, strict=False)
+            is_due = len(before) != len(call.scheduler_counts) or any(now.steps < then.steps for then, now in pairs)
         # The proxy restores schedulers at the end of a replayed loop, before the script goes on.
         is_due |= call.is_call_to(RpcMethods.on_loop_break) and not self.client.status.has_joined
         self._has_left_loop |= call.is_call_to(RpcMethods.on_loop_break)
@@ -423,20 +426,6 @@ class RemoteRuntime:
             host_key = self.state.groups.host_key_if_able_to_join(each, is_at_end_of_shard=True)
             self.client.notification_stub.offer_to_regroup(each.index, host_key)
         return self.client.call_proxy(call)
-
-    def _report_scheduler_steps(self) -> bool:
-        """Queues the schedulers' step counts, if they have changed. Returns True if they must be sent now: the script
-        has a new scheduler, whose count a replacement could not derive from the last report."""
-        schedulers = replayable_schedulers(self.script_state.schedulers.find(self.dist_optimizers))
-        counts = [
-            SchedulerCount(each.last_epoch, self.script_state.schedulers.progress.get(each)) for each in schedulers
-        ]
-        reported, self._reported_scheduler_steps = self._reported_scheduler_steps, counts
-        if counts != reported:
-            self.client.notification_stub.report_scheduler_steps(counts)
-        return len(counts) != len(reported) or any(
-            now.steps < then.steps for now, then in zip(counts, reported, strict=True)
-        )
 
     def _send_param_edits_at_epoch_end(self) -> None:
         """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""

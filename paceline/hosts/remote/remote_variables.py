@@ -20,7 +20,7 @@ class RemoteVariableCalls:
         self.forbid_replay = rpc_client.notification_stub.forbid_replay
         self.allow_replay = rpc_client.notification_stub.allow_replay
         self.save_kept_numbers = rpc_client.notification_stub.save_kept_numbers
-        self.load_kept_numbers = rpc_client.proxy.load_kept_numbers
+        self.load_restart_record = rpc_client.proxy.load_restart_record
         self._rpc_client = rpc_client
 
     def set_replay_muted(self, is_muted: bool) -> None:

@@ -23,8 +23,8 @@ from paceline.protocol.lockstep import RankCalls, RankNotifications
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
 from paceline.protocol.lr_scaling import OptimizerFamily
 from paceline.protocol.messages import InputsRead, NonNegativeInt, ProcessFailed
+from paceline.protocol.restart_record import BatchPosition, NumbersByName, RestartRecord
 from paceline.protocol.runtime_notifications import RuntimeNotifications
-from paceline.protocol.schedule import SchedulerCount
 
 # --- arguments ---
 
@@ -130,9 +130,6 @@ class OptimizerNotifications(Protocol):
         """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``current_batch``:
         True if that included the current batch's gradient."""
 
-    def report_scheduler_steps(self, counts: list[SchedulerCount]) -> None:
-        """Reports how many steps each learning-rate scheduler has taken, for a replacement of this worker."""
-
     def report_sent_bytes(self, dist_optimizer: NonNegativeInt, size_bytes: NonNegativeInt) -> None:
         """The worker has sent this many bytes of gradients to workers on other hosts since the last such call."""
 
@@ -233,7 +230,7 @@ class EpochNotifications(Protocol):
 
     def allow_replay(self, loader: NonNegativeInt, num_ahead: NonNegativeInt) -> None: ...
 
-    def save_kept_numbers(self, record: bytes) -> None: ...
+    def save_kept_numbers(self, position: BatchPosition, numbers: NumbersByName) -> None: ...
 
     def set_muted(self, is_muted: bool) -> None: ...
 
@@ -279,7 +276,7 @@ class EpochCalls(EpochNotifications, Protocol):
 
     def current_epoch(self, loader: NonNegativeInt) -> NonNegativeInt: ...
 
-    def load_kept_numbers(self) -> bytes | None: ...
+    def load_restart_record(self) -> RestartRecord: ...
 
     def num_missed_batches(self) -> NonNegativeInt | None: ...
 
