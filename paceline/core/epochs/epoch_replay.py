@@ -11,6 +11,7 @@ from paceline.core.restart.epoch_hashes import EpochParameterHashes
 from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.loader_progress import LoopOutcome
+from paceline.protocol.restart_plan import RestartAction, RunView, next_run_action
 
 
 class EpochReplay:
@@ -30,26 +31,30 @@ class EpochReplay:
         """Returns True if this loop repeats an epoch or evaluation that the run has already finished. When nothing is
         left to repeat, this worker joins the others.
         """
-        if self._fast_forward.has_dummy_batch or self._fast_forward.is_replaying_batches:
-            return True
-        if self._fast_forward.has_joined:
-            return False
-        if self._fast_forward.recount_epochs_to_replay(loader if is_training else None):
-            return True
-        # A resumed run computes its evaluations again. It replays an evaluation instead only if its loader is also used
-        # for training, because that loader's next training epoch has a saved position.
-        is_repeated = self._fast_forward.resume_checkpoint is None or self._components.loaders[loader].is_training
-        if not is_training and (
-            self._fast_forward.is_added_worker or (is_repeated and self._fast_forward.is_replaying)
-        ):
-            return True  # replay this evaluation too: the run is already training again
-        if is_training:
-            if not self._membership.join(next_loader=loader):
-                return True
+        action = next_run_action(self._view_run(loader, is_training=is_training))
+        if action is not RestartAction.JOIN_RUN:
+            return action is RestartAction.REPEAT_LOOP
+        # A worker that joins in an evaluation gets no batch, and waits at the epoch's end.
+        has_joined = self._membership.join(next_loader=loader if is_training else None)
+        if is_training and has_joined:
             self._fast_forward.loader_at_join = loader
-        elif self._fast_forward.resume_checkpoint is None:
-            self._membership.join()  # join now; this worker gets no batch and waits at the epoch's end
-        return False
+        return is_training and not has_joined
+
+    def _view_run(self, loader: int, *, is_training: bool) -> RunView:
+        state = self._fast_forward
+        view = RunView(is_training, state.has_dummy_batch or state.is_replaying_batches, state.has_joined)
+        if view.is_within_replayed_batch or view.has_joined:
+            return view
+        has_epochs = state.recount_epochs_to_replay(loader if is_training else None)
+        is_last_evaluation = not (is_training or has_epochs)
+        is_added = is_last_evaluation and state.is_added_worker
+        return view._replace(
+            has_epochs_to_repeat=has_epochs,
+            is_resumed=state.resume_checkpoint is not None,
+            is_added=is_added,
+            has_run_begun_next_epoch=is_added or (is_last_evaluation and state.is_replaying),
+            is_training_loader=self._components.loaders[loader].is_training,
+        )
 
     def end_replayed_epoch(self, loader: int, *, is_skipped: bool = False) -> bool:
         """Records the end of an epoch over a loader. Returns True if the script has only replayed a finished epoch."""

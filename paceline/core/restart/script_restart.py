@@ -19,6 +19,8 @@ to a running job (ADDED), or in all workers after ``paceline resume`` or a failo
    (``peer_variables.py``). One message lists what may still differ (``restore_report.py``). At the step, a resume is
    refused if the script's loops are behind (``interpreter/loop_counters.py``, ``checkpoint/resume_refusal.py``).
 
+``protocol/restart_plan.py`` decides which of the stages 3 to 6 a loop is in.
+
 With ``--save-variables 0`` there is no ``ScriptRestart``, and stages 2 and 5 to 7 are left out. A script for torchrun
 has no wrapped loader: it replays recorded steps instead (``extensions/ddp/ddp_worker.py``, docs/design/ddp-scripts.md).
 """
@@ -61,6 +63,7 @@ from paceline.core.variables.variable_changes import DescribedVariables, diff_va
 from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.restart_plan import LoopId, RestartAction, SnapshotView, next_snapshot_action, plan_replay
 from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 RestorerT = TypeVar("RestorerT", bound=VariableRestorer)
@@ -293,29 +296,28 @@ class ScriptRestart:
             saved is not None and bool(saved.stepless_call_sites) and call_stack_checksum() in saved.stepless_call_sites
         )
 
-    def is_first_batch_peek(self, loop_id: tuple[int, int, int]) -> bool:
-        """True if the script calls ``next(iter(loader))`` before the loop of its snapshot, in the same epoch."""
-        loader, epoch, _ = loop_id
-        saved = self.snapshot_to_restore
-        return saved is not None and loop_id < saved.loop_id < (loader, epoch + 1) and is_in_next_without_stop_handler()
+    def next_action(self, loop_id: LoopId, *, is_real: bool, is_training: bool) -> RestartAction | None:
+        if (saved := self.snapshot_to_restore) is None:
+            return None
+        is_read_by_next = is_in_next_without_stop_handler()
+        return next_snapshot_action(
+            SnapshotView(loop_id, saved.loop_id, saved.num_batches, is_real, is_training, is_read_by_next)
+        )
 
     def is_peek_in_first_epoch(self, loader: int) -> bool:
         """True if the loop that begins now only peeks at a batch of the first epoch, and so must not resume that
         epoch."""
-        loop_id = loader, 0, self._loops.loaders[loader].num_loops_by_epoch[0]
-        return not self._loops.loaders.has_stepped_in_outer_loop and self.is_first_batch_peek(loop_id)
-
-    def is_snapshot_at_epoch_start(self, loader: int, epoch: int) -> bool:
-        saved = self.snapshot_to_restore
-        return saved is not None and saved.loop_id == (loader, epoch, 0) and not saved.num_batches
+        loaders = self._loops.loaders
+        loop_id = loader, 0, loaders[loader].num_loops_by_epoch[0]
+        return (
+            not loaders.has_stepped_in_outer_loop
+            and self.next_action(loop_id, is_real=False, is_training=True) is RestartAction.PEEK
+        )
 
     def begin_other_loop(self, loop: OutermostLoaderLoop, skip: int, *, has_stepped: bool, will_train: bool) -> None:
         """Called for an outermost loop that is neither the snapshot's loop nor a peek at one batch. The loader leaves
         out ``skip`` batches. ``has_stepped``: True if the script has stepped in an earlier loop."""
-        saved = self.snapshot_to_restore
         is_real = loop.is_real_training
-        if saved is not None and is_real and loop.loader == saved.loop_id[0] and loop.key > saved.loop_id:
-            self.drop_pending_snapshot()
         if self._reason == REPLACED and is_real and not (has_stepped or loop.epoch or skip):
             self.states.advance(RestartEvent.TRAINING_BEGUN_FROM_SCRATCH)  # the replaced process had not trained
             self._loops.kept_numbers.begin_from_scratch()
@@ -325,28 +327,29 @@ class ScriptRestart:
 
     # --- stage 5: the loop of the snapshot ---
 
-    def start_restore(self, saved: SavedVariables, loop: OutermostLoaderLoop, rereadable: int) -> int:
-        """Starts restoring ``saved``. Returns how many batches the loader must read again, at most ``rereadable``."""
-        missed = self._variable_calls.num_batches_since_snapshot()
-        is_outdated = False
-        if saved.is_loop_finished and not loop.is_real_training and missed is None:
-            missed = 0
-        elif missed is None or (missed and saved.is_loop_finished):
+    def start_restore(self, loop: OutermostLoaderLoop, num_rereadable: int) -> int:
+        """Returns how many batches the loader must read again, at most ``num_rereadable``."""
+        saved = self.snapshot_to_restore
+        assert saved is not None
+        plan = plan_replay(
+            self._variable_calls.num_batches_since_snapshot(),
+            is_real=loop.is_real_training,
+            was_loop_finished=saved.is_loop_finished,
+            num_prefetched=max(saved.read_ahead.num_batches - saved.num_batches, 0) if saved.read_ahead else 0,
+            num_rereadable=num_rereadable,
+        )
+        if plan.is_snapshot_outdated:
             self._mark_snapshot_outdated()
-            is_outdated = True
-            missed = 0
-        ahead = None if is_outdated else saved.read_ahead
-        num_of_last_epoch = max(ahead.num_batches - saved.num_batches, 0) if ahead else 0
-        missed += num_of_last_epoch
-        if num_of_last_epoch:
+        if plan.lacks_prefetched_batch:
             self._report.add_unrestored(["one step"], "its batch was read ahead in the last epoch, so another is used")
-        rereads = loop.is_real_training and missed <= rereadable and not num_of_last_epoch
         self._report_cached_loaders(saved)
-        if loop.is_real_training and not (saved.num_batches or self._runtime.job.batches_per_step or is_outdated):
+        is_at_epoch_start = loop.is_real_training and not (saved.num_batches or plan.is_snapshot_outdated)
+        if is_at_epoch_start and not self._runtime.job.batches_per_step:
             # Load the run's state first, so that it does not overwrite the snapshot's older RNG states.
             self._runtime.loop_calls.before_first_fetch()
-        self.create_restorer(ReadAheadRestorer if ahead else VariableRestorer, saved, loop, missed, rereads=rereads)
-        return missed if rereads else 0
+        kind = ReadAheadRestorer if saved.read_ahead and not plan.is_snapshot_outdated else VariableRestorer
+        self.create_restorer(kind, saved, loop, plan.num_batches, rereads=plan.rereads)
+        return plan.num_batches if plan.rereads else 0
 
     def create_restorer(
         self, kind: type[RestorerT], saved: SavedVariables, loop: OutermostLoaderLoop, missed: int, *, rereads: bool

@@ -23,6 +23,7 @@ from paceline.core.restart.script_restart import RunConnection, ScriptLoops, Scr
 from paceline.core.restart.variable_saver import VariableSaver
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import SnapshotTimeBudget
+from paceline.protocol.restart_plan import RestartAction
 from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 
@@ -164,14 +165,17 @@ class ScriptVariables(VariableHooks):
             self._epoch_skipper.record_outermost_loop(loader, epoch)
         self._saver.record_initial_values()
         skip = record.num_batches_to_skip
-        if (saved := self.restart.snapshot_to_restore) is not None and saved.loop_id == loop.key:
-            record.num_batches_to_skip = skip - self.restart.start_restore(saved, loop, skip if rereads else 0)
-        elif self.restart.is_first_batch_peek(loop.key):
-            record.num_batches_to_skip = 0  # a peek at the first batch, as before the restart
-        elif is_real and record.is_training and self.restart.is_snapshot_at_epoch_start(loader, epoch + 1):
+        action = self.restart.next_action(loop.key, is_real=is_real, is_training=record.is_training)
+        if action is RestartAction.RESTORE_SNAPSHOT:
+            record.num_batches_to_skip = skip - self.restart.start_restore(loop, skip if rereads else 0)
+        elif action is RestartAction.PEEK:
+            record.num_batches_to_skip = 0
+        elif action is RestartAction.SKIP_LOOP:
             record.was_left_before_restart = True
             loop.is_real_training = False
         else:
+            if action is RestartAction.DROP_SNAPSHOT:
+                self.restart.drop_pending_snapshot()
             will_train = record.last_step_epoch is not None or (
                 record.is_training and not record.has_loop_without_steps
             )
