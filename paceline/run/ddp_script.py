@@ -99,7 +99,7 @@ def _take_over_training(worker: DdpWorker) -> None:
     make_group = partial(RecordedProcessGroup, worker.rank, job.workers, worker.log, worker.average_local_steps)
     install_process_group(make_group, worker.log, worker.local_rank_change.check_given_ranks, insecure=job.insecure)
     patch_distributed_data_parallel(worker)
-    live_optimizers.install(worker.wrap_new_optimizers, worker.check_unwrapped_step)
+    live_optimizers.install(worker.wrap_new_optimizers, worker.fallback.check_unwrapped_step)
     hook_backward(worker.before_backward)
     share_overflows()
 

@@ -320,3 +320,9 @@ def test_import_does_not_load_torch(module: str) -> None:
 def test_worker_imports_no_check() -> None:
     file = "core/worker/worker.py"
     assert [name for name in imported_names(file, package_trees()[file]) if ".advice." in name] == []
+
+
+def test_no_class_has_more_than_45_methods() -> None:
+    classes = (node for _, tree in source_files(PACKAGE) for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
+    sizes = {node.name: len({each.name for each in node.body if isinstance(each, ast.FunctionDef)}) for node in classes}
+    assert {name: size for name, size in sizes.items() if size > 45} == {}

@@ -164,7 +164,7 @@ class SimulatedWorkerProcess:
                 dist_optimizer.group_synchronizer.mark_initial_state_published()
             resumed = runtime._checkpoint_to_resume()
             if resumed is not None:
-                dist_optimizer.load_checkpoint_counters(resumed.training_state["exchanges"][0])
+                dist_optimizer.counters.load_state_dict(resumed.training_state["exchanges"][0])
             collectives._mark_shared_memory_filled()
         dist_optimizer.pull_initial_parameters(-1)
         dist_optimizer.period.fragment_exchange = WatchedFragments(
@@ -471,7 +471,7 @@ class Loader(WorkerLoader):
         return len(self._assigned_batches()[2])
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Batch, int]]:
-        self._epoch_tracker.before_first_fetch()
+        self._epoch_tracker.shards.before_first_fetch()
         if leases is None:
             number, sharding, assigned = self._assigned_batches()
             is_trained = (

@@ -16,7 +16,7 @@ class IgnoredCalls(LoopCalls):
     """Every call returns None."""
 
 
-class EpochRecorder(loader_iterator.LoaderHooks):
+class EpochRecorder(loader_iterator.LoaderHooks, loader_iterator.ShardQueries):
     """Records what an epoch reports, and says whether training is over."""
 
     def __init__(self, *, training: bool = True, over_after: int | None = None) -> None:
@@ -26,6 +26,10 @@ class EpochRecorder(loader_iterator.LoaderHooks):
         self.loop_calls = IgnoredCalls()  # type: ignore[abstract]
         self.prefetch_tracker = PrefetchTracker()
         self._training, self._over_after = training, over_after
+
+    @property
+    def shards(self) -> loader_iterator.ShardQueries:
+        return self
 
     def start_loop(self, loader: int, length: int | None) -> bool:
         self.calls.append(("begin", loader, length))

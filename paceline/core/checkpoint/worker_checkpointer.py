@@ -292,7 +292,7 @@ class WorkerCheckpointer:
         entries = [dist_optimizer.append_checkpoint_entry() for dist_optimizer in self._dist_optimizers]
         state = self._get_data_position() | {
             "step": self._due_checkpoint_step,
-            "exchanges": [dist_optimizer.counters() for dist_optimizer in self._dist_optimizers],
+            "exchanges": [dist_optimizer.counters.state_dict() for dist_optimizer in self._dist_optimizers],
             "saved_at": self._progress.num_global_updates,
             "pace": str(self._context.job.pace),
         }

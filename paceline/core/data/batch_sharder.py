@@ -52,8 +52,8 @@ class BatchSharder(WorkerLoader):
 
     def _current_epoch_and_shard(self) -> tuple[int, DataShard]:
         evaluation_shard = self._evaluation_shard if self._is_iterating else None
-        return self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.with_assignment(
-            evaluation_shard or self._epoch_tracker.shard_assignment(self._loader_id)
+        return self._epoch_tracker.shards.current_epoch(self._loader_id), self._data_shard.with_assignment(
+            evaluation_shard or self._epoch_tracker.shards.shard_assignment(self._loader_id)
         )
 
     @property
@@ -141,7 +141,11 @@ class BatchSharder(WorkerLoader):
         last = self._last_evaluation
         if last is None or last.num_steps != self._epoch_tracker.num_steps:
             return length
-        return length if last.shards == [self._epoch_tracker.shard_assignment(self._loader_id)] else last.num_batches
+        return (
+            length
+            if last.shards == [self._epoch_tracker.shards.shard_assignment(self._loader_id)]
+            else last.num_batches
+        )
 
     def _reset_loop_state(self, leases: LeaseSource | None, *, is_dummy_loop: bool) -> None:
         self._evaluation_shard = None
@@ -155,7 +159,7 @@ class BatchSharder(WorkerLoader):
     def _training_batches(self) -> Iterator[CountedBatch]:
         loader_id = self._loader_id
         epoch_tracker = self._epoch_tracker
-        claimer = epoch_tracker.batch_claim_source(loader_id) if self._data_shard.batches_per_step else None
+        claimer = epoch_tracker.shards.batch_claim_source(loader_id) if self._data_shard.batches_per_step else None
         if claimer is None:
             read_shard = super()._training_batches
             is_evaluation = not self._record.is_training
@@ -163,7 +167,7 @@ class BatchSharder(WorkerLoader):
             yield from self._refuse_steps(batches) if self._data_shard.has_unsplittable_batches else batches
             return
         epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
-        epoch_tracker.before_first_fetch()
+        epoch_tracker.shards.before_first_fetch()
         self._last_batches_per_step_loop = self._num_loops_started
         yield from iter_claimed_batches(
             self.make_step_reader(),
@@ -185,7 +189,7 @@ class BatchSharder(WorkerLoader):
         epoch_tracker = self._epoch_tracker
         if self._was_len_called_before_evaluation is None:
             self._was_len_called_before_evaluation = self.was_len_called
-        self._evaluation_shard = epoch_tracker.begin_evaluation(
+        self._evaluation_shard = epoch_tracker.shards.begin_evaluation(
             self._loader_id,
             can_reread=self.make_second_reader is not None,
             was_len_called=self._was_len_called_before_evaluation,
@@ -248,7 +252,7 @@ class StreamSharder(BatchSharder):
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
         epoch, data_shard = self._current_epoch_and_shard()
-        self._epoch_tracker.before_first_fetch()
+        self._epoch_tracker.shards.before_first_fetch()
         all_batches, total, batch_size, sample_counter = self._open_unsharded_batches(epoch, data_shard)
         remaining = data_shard.remaining_batches(self._loader_id, epoch, all_batches, total, batch_size)
         sharding_id = data_shard.num_reshards(self._loader_id, epoch)
@@ -259,7 +263,7 @@ class StreamSharder(BatchSharder):
         )
 
     def make_step_reader(self) -> StepBatchReader:
-        epoch = self._epoch_tracker.current_epoch(self._loader_id)
+        epoch = self._epoch_tracker.shards.current_epoch(self._loader_id)
         data_shard = self._data_shard.batches_per_step_shard
         all_batches, _, _, sample_counter = self._open_unsharded_batches(epoch, data_shard)
         return StreamStepReader(
@@ -312,7 +316,7 @@ class StreamSharder(BatchSharder):
             )
 
     def num_batches_in_shard(self, data_shard: DataShard) -> int:
-        epoch = self._epoch_tracker.current_epoch(self._loader_id)
+        epoch = self._epoch_tracker.shards.current_epoch(self._loader_id)
         batches = len(self._source) * data_shard.slices_per_batch(self._loader_id, epoch)  # type: ignore[arg-type]
         return _round_robin_if_unsized(data_shard, self._num_batches_or_none()).nominal_length(batches, epoch)
 

@@ -29,6 +29,9 @@ class LoaderHooks(Protocol):
     num_steps: int
 
     @property
+    def shards(self) -> ShardQueries: ...
+
+    @property
     def finished(self) -> bool:
         """True once training is over. The script's loop then ends after its current batch."""
 
@@ -46,27 +49,15 @@ class LoaderHooks(Protocol):
         """Called before ``start_loop``. True for an evaluation between batches that a restarted script replays, if the
         script uses sums. These return the worker's own values then, so the evaluation needs all workers' batches."""
 
-    def begin_evaluation(self, loader: int, *, can_reread: bool, was_len_called: bool) -> ShardAssignment | None:
-        """``LoopCalls`` (``protocol/loop_calls.py``) documents this method."""
-
     def iter_second_loader_until_restored(
         self, loader: int, read_batches: Callable[[int], Iterator[CountedBatch]]
     ) -> Generator[Any, None, bool]:
         """Called before ``start_loop``, for a second loader that a restarted script reads beside its main loader.
         Yields batches until the second loader's position is restored. Returns True if the loop has ended by then."""
 
-    def current_epoch(self, loader: int) -> int:
-        """Returns the number of finished epochs, the same for all workers at the same line of the script."""
-
-    def shard_assignment(self, loader: int) -> ShardAssignment | None:
-        """Returns this worker's current shard of the epoch; None if the shard never changes during an epoch."""
-
     def variable_restorer(self, loader: int) -> LoopRestorer | None:
         """Returns the object that restores a restarted script's variables if they were saved in this loop,
         else None."""
-
-    def before_first_fetch(self) -> None:
-        """Called before the first batch is read. Restores the RNG states if a restarted script is fast-forwarding."""
 
     def on_batch_fetched(self, loader: int) -> None:
         """Called for each new batch that this worker reads; not for a batch repeated after a dropped gradient."""
@@ -88,12 +79,6 @@ class LoaderHooks(Protocol):
     def needs_second_dummy_batch(self) -> bool:
         """True if the script would divide by 0 if its loop ended after a single dummy batch."""
 
-    def lease_client(self, loader: int) -> LeaseSource | None:
-        """Returns the batch reservations for a training epoch with ``--assign lease``, otherwise None."""
-
-    def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
-        """Returns the object that picks this worker's batches in each step (``--batches-per-step``), otherwise None."""
-
     def should_end_shard(self, loader: int, count_batches_left: Callable[[], int]) -> bool:
         """Called after each batch. True if the rest of the epoch must be divided anew, since a worker has joined."""
 
@@ -101,6 +86,34 @@ class LoaderHooks(Protocol):
         """Called when this worker has read all its batches. Blocks until it is given batches of other workers (returns
         True), or until the epoch is over (returns False).
         """
+
+    def end_loop(self, loader: int) -> None:
+        """Called at the end of an epoch or evaluation. After an epoch, blocks until all workers have finished it."""
+
+    def on_loop_break(self, loader: int) -> None:
+        """Called when the script leaves its loop over the loader early, for example with ``break``. Does not block."""
+
+
+class ShardQueries(Protocol):
+    """Tells a wrapped loader which batches to read."""
+
+    def current_epoch(self, loader: int) -> int:
+        """Returns the number of finished epochs, the same for all workers at the same line of the script."""
+
+    def counted_epoch(self, loader: int) -> int:
+        """Returns the run's count of epochs. For a second loader after a restart, ``current_epoch`` may differ."""
+
+    def shard_assignment(self, loader: int) -> ShardAssignment | None:
+        """Returns this worker's current shard of the epoch; None if the shard never changes during an epoch."""
+
+    def before_first_fetch(self) -> None:
+        """Called before the first batch is read. Restores the RNG states if a restarted script is fast-forwarding."""
+
+    def lease_client(self, loader: int) -> LeaseSource | None:
+        """Returns the batch reservations for a training epoch with ``--assign lease``, otherwise None."""
+
+    def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
+        """Returns the object that picks this worker's batches in each step (``--batches-per-step``), otherwise None."""
 
     def pop_was_gradient_applied(self, loader: int) -> bool | None:
         """Returns True if this worker's latest gradient was applied, False if it was dropped, and None if the worker
@@ -111,11 +124,8 @@ class LoaderHooks(Protocol):
         """Returns the batches to train on again if the next gradient is dropped; None if this run never drops
         gradients."""
 
-    def end_loop(self, loader: int) -> None:
-        """Called at the end of an epoch or evaluation. After an epoch, blocks until all workers have finished it."""
-
-    def on_loop_break(self, loader: int) -> None:
-        """Called when the script leaves its loop over the loader early, for example with ``break``. Does not block."""
+    def begin_evaluation(self, loader: int, *, can_reread: bool, was_len_called: bool) -> ShardAssignment | None:
+        """``LoopCalls`` (``protocol/loop_calls.py``) documents this method."""
 
 
 class LoopRestorer(Protocol):
@@ -320,12 +330,12 @@ class WorkerLoader(ABC):
         # If training has ended, this loop is an evaluation or gets one dummy batch.
         was_finished = epoch_tracker.finished
         has_ended = False
-        leases = epoch_tracker.lease_client(loader_id) if training else None
+        leases = epoch_tracker.shards.lease_client(loader_id) if training else None
         self._reset_loop_state(leases, is_dummy_loop=not training)
         restorer = epoch_tracker.variable_restorer(loader_id)
         self._variable_restorer = restorer
         items = self._training_batches() if training else self.iter_shard(None)
-        if training and (pending := epoch_tracker.batch_retry_buffer(loader_id)) is not None:
+        if training and (pending := epoch_tracker.shards.batch_retry_buffer(loader_id)) is not None:
             items = self._iter_with_retries(items, pending)
         elif training:  # detect prefetching; skipped if batches are kept for retries, which would look like prefetching
             prefetch_tracker.start_prefetch_detection(loader_id, 0 if restorer is None else restorer.num_prefetched)
@@ -504,7 +514,7 @@ class WorkerLoader(ABC):
         to_retry = deque[CountedBatch]()
         self._batches_to_retry = to_retry
         while True:
-            applied = self._epoch_tracker.pop_was_gradient_applied(self._loader_id)
+            applied = self._epoch_tracker.shards.pop_was_gradient_applied(self._loader_id)
             if applied is not None:
                 to_retry.extend(pending.pop_batches_to_retry(applied=applied))
             item = to_retry.popleft() if to_retry else next(batches, None)

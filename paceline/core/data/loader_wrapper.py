@@ -153,7 +153,7 @@ class SampleSharder(BatchSharder):
             else self._variable_restorer.restore_variables
         )
         counts = self._sharded_sampler.start_epoch(
-            epoch, data_shard, leases, skip, self._epoch_tracker.before_first_fetch, before_batch
+            epoch, data_shard, leases, skip, self._epoch_tracker.shards.before_first_fetch, before_batch
         )
         loader_batches = self._iter_via_loader_class()
         first = self._read_first_batch_seeded(loader_batches)
@@ -180,7 +180,7 @@ class SampleSharder(BatchSharder):
                 yield batch, samples
 
     def make_step_reader(self) -> StepBatchReader:
-        epoch = self._epoch_tracker.current_epoch(self._loader_id)
+        epoch = self._epoch_tracker.shards.current_epoch(self._loader_id)
         data_shard = self._data_shard.batches_per_step_shard
         indices = self._sharded_sampler.all_batch_indices(epoch, data_shard)
         if indices is None:
@@ -214,7 +214,9 @@ class SampleSharder(BatchSharder):
         return (self.sample_counter or count_samples)(batch)
 
     def num_batches_in_shard(self, data_shard: DataShard) -> int:
-        return self._sharded_sampler.nominal_length(self._epoch_tracker.current_epoch(self._loader_id), data_shard)
+        return self._sharded_sampler.nominal_length(
+            self._epoch_tracker.shards.current_epoch(self._loader_id), data_shard
+        )
 
     def exact_num_batches(self) -> int:
         return self._sharded_sampler.exact_length(*self._current_epoch_and_shard())

@@ -131,7 +131,7 @@ class ShardedStream(StreamSharder):
         loader_id = self._loader_id
         num_shards = self._shard_source.num_shards
         epoch, data_shard = self._current_epoch_and_shard()
-        tracker.before_first_fetch()
+        tracker.shards.before_first_fetch()
         seed = data_shard.shuffle_seed(loader_id, epoch)
         num_groups = self._shard_source.count_groups(data_shard.num_workers * self._num_readers)
         if self._is_dummy_loop:

@@ -26,7 +26,7 @@ from paceline.protocol.sync_steps import UNSYNCED
 
 
 class BatchTracker:
-    """Follows a worker's position in the wrapped loaders. Implements ``LoopState`` (``script_loops.py``)."""
+    """Follows a worker's position in the wrapped loaders. Implements ``LoopState`` (``shard_lookup.py``)."""
 
     def __init__(
         self, components: WorkerComponents, state_restorer: ScriptStateRestorer, evaluations: SharedEvaluations

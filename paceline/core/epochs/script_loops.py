@@ -17,10 +17,9 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from paceline.core.data.indexed_batches import BatchClaimSource
-from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.leftover_tracker import LeftoverTracker
+from paceline.core.epochs.shard_lookup import EpochBatchClaims, LoopState, ShardLookup
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.core.interpreter.loop_counters import divides_by_loop_index, read_loop_counters
 from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
@@ -34,68 +33,18 @@ from paceline.core.restart.script_restart import RunConnection, ScriptFileGuard
 from paceline.core.restart.script_variables import ScriptVariables, VariableHooks
 from paceline.core.restart.second_loaders import ReadBatchesFn
 from paceline.core.restart.variable_restorer import VariableRestorer
-from paceline.core.schedules.scheduler_tracker import SchedulerTracker, ScheduleState
-from paceline.core.steps.call_site import script_call_site
-from paceline.core.steps.sample_weights import gradient_versions
+from paceline.core.schedules.scheduler_tracker import SchedulerTracker
+from paceline.core.steps.script_gradients import ScriptGradients
 from paceline.protocol.loader_progress import UNSYNCED_EPOCH_BASE
 from paceline.protocol.parting_sums import PartingSum
 from paceline.protocol.reading_patterns import SecondLoaderPosition
 from paceline.protocol.script_loaders import (
-    BatchRetryBuffer,
     LoaderEvent,
     PositionRestore,
     ReadState,
     ScriptLoader,
     ScriptLoaders,
 )
-from paceline.protocol.sharding import PendingJoin, ShardAssignment
-
-
-class LoopState(ScheduleState, Protocol):
-    """The run's state that controls a worker's loops. A remote worker sees the values in the latest reply that it has
-    received."""
-
-    @property
-    def finished(self) -> bool: ...
-
-    @property
-    def is_checkpoint_due(self) -> bool:
-        """True if the worker must save its part of a checkpoint before its next step."""
-
-    @property
-    def needs_restore(self) -> bool:
-        """True if the state of the script's schedulers must be restored before the next batch."""
-
-    @property
-    def may_drop_gradients(self) -> bool:
-        """True if a slow worker's gradient may be dropped. The batch of a dropped gradient is read again."""
-
-    @property
-    def pending_join(self) -> PendingJoin | None: ...
-
-    @property
-    def is_leaving(self) -> bool:
-        """True if the worker was asked to leave the run."""
-
-    def epoch(self, loader: int) -> int: ...
-
-    def shard_assignment(self, loader: int) -> ShardAssignment | None: ...
-
-    def was_gradient_applied(self, loader: int) -> bool | None: ...
-
-    def leases(self, loader: int) -> LeaseSource | None: ...
-
-
-class EpochBatchClaims(BatchClaimSource, Protocol):
-    """Gives a loop the batches that this worker claims with ``--batches-per-step``. ``StepBatchClaims``
-    (``core/worker/step_claims.py``) documents the methods.
-    """
-
-    stepped: bool
-
-    def start_epoch(self) -> None: ...
-
-    def end_epoch(self) -> None: ...
 
 
 class BatchListener(Protocol):
@@ -133,10 +82,12 @@ class ScriptLoopTracker:
         self.loop_calls = runtime.loop_calls
         self._loop_state = loop_state
         self._dist_optimizers = runtime.dist_optimizers
+        self.gradients = ScriptGradients(runtime.dist_optimizers)
         self.leftovers = LeftoverTracker(runtime.loop_calls, runtime.dist_optimizers)
         self._step_claims = step_claims
         self._listener = listener
         self.loaders = ScriptLoaders()
+        self.shards = ShardLookup(self.loaders, loop_state, runtime.loop_calls, step_claims)
         self.models: list[nn.Module] = []
         # Called if the worker leaves within an epoch.
         self.compute_sums_before_leaving: Callable[[], list[PartingSum]] = list
@@ -152,7 +103,7 @@ class ScriptLoopTracker:
         self._open_loaders = set[int]()  # an index of the open records, so that a step need not search for them
         self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
         self.prefetch_tracker = PrefetchTracker(
-            self._gradient_change_count,
+            self.gradients.count_changes,
             self.loop_calls.report_prefetched_samples,
             is_nested_loop=lambda loader: bool(self._open_loaders - {loader}),
         )
@@ -166,9 +117,6 @@ class ScriptLoopTracker:
         self._has_stepped_on_last_batch = False
         # Optimizers whose next step will be on a dummy batch of a loop that has ended: prefetched, or accumulated.
         self._optimizers_on_dummy_batch = set[int]()
-        self._params_with_zeroed_gradient: list[torch.Tensor] = []
-        # (version counter of the gradients, their last fingerprint).
-        self._grad_version_cache: tuple[int, object] = (0, None)
 
     def start_restart_support(self, files: ScriptFileTracker) -> None:
         """Starts saving the script's variables, and protects the run's files if the script was restarted. Called by
@@ -216,21 +164,6 @@ class ScriptLoopTracker:
     def read_call_site(self) -> int:
         return 0 if self.script_variables.restart is None else call_stack_checksum()
 
-    def current_epoch(self, loader: int) -> int:
-        return self.counted_epoch(loader) if (epoch := self.loaders[loader].epoch_override) is None else epoch
-
-    def counted_epoch(self, loader: int) -> int:
-        return self._loop_state.epoch(loader)
-
-    def shard_assignment(self, loader: int) -> ShardAssignment | None:
-        return self._loop_state.shard_assignment(loader)
-
-    def pop_was_gradient_applied(self, loader: int) -> bool | None:
-        return self._loop_state.was_gradient_applied(loader)
-
-    def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer | None:
-        return self.loaders[loader].retry_buffer if self._loop_state.may_drop_gradients else None
-
     @property
     def _is_training_mode(self) -> bool:
         return torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
@@ -252,9 +185,6 @@ class ScriptLoopTracker:
         sum_history_bytes, _ = self.loop_calls.count_finished_calls()
         return (self.is_replaying_batches or self.has_dummy_batch) and sum_history_bytes > 0
 
-    def begin_evaluation(self, loader: int, *, can_reread: bool, was_len_called: bool) -> ShardAssignment | None:
-        return self.loop_calls.begin_evaluation(loader, script_call_site()[0], can_reread, was_len_called)
-
     def iter_second_loader_until_restored(self, loader: int, read_batches: ReadBatchesFn) -> Generator[Any, None, bool]:
         if (restart := self.script_variables.restart) is None or not self._is_training_mode:
             return False
@@ -270,7 +200,7 @@ class ScriptLoopTracker:
             and record.restore is PositionRestore.OFF
         ):
             # Without this, a loop that begins while batches are replayed would get only a dummy batch.
-            epoch = self.counted_epoch(loader)
+            epoch = self.shards.counted_epoch(loader)
             self.continue_second_loader(SecondLoaderPosition(loader, epoch, epoch, 0, is_read_first=False), 0)
         return False
 
@@ -281,7 +211,7 @@ class ScriptLoopTracker:
         self.loop_calls.continue_second_loader(loader, position.counted_epoch, position.num_batches is not None)
         if position.num_batches is None:
             return
-        self.loaders[loader].continue_loop(position, self._gradient_change_count())
+        self.loaders[loader].continue_loop(position, self.gradients.count_changes())
         self._open_loaders.add(loader)
         if position.is_read_first:
             self.script_variables.record_held_batch(loader)
@@ -298,14 +228,14 @@ class ScriptLoopTracker:
         self.flush_logs()
         self._listener.before_loop(loader, is_nested=bool(self._open_loaders))
         self._optimizers_on_dummy_batch = set()
-        self._discard_zeroed_gradients()
+        self.gradients.discard_zeros()
         restart = self.script_variables.restart
         is_training = self._is_training_mode and not (restart and restart.is_at_stepless_loop)
         self.initial_weights.swap_out()
         if is_training:
             self.initial_weights.discard()
             self.kept_numbers.before_loop()
-        record.grad_version_at_start = self._gradient_change_count()
+        record.grad_version_at_start = self.gradients.count_changes()
         self.script_variables.before_loop(loader)
         is_peek = restart and restart.is_peek_in_first_epoch(loader)
         self._schedulers.before_loop_or_exit()
@@ -325,7 +255,7 @@ class ScriptLoopTracker:
             )
         self._follow_schedule_to_epoch_start()
         # Joining the run clears a dummy batch's gradients. Do not count that as a gradient change by the script.
-        self._ignore_gradient_change()
+        self.gradients.ignore_change()
         if is_training and not self._open_loaders:
             self.leftovers.start_loop()
         record.start_loop(is_training=is_training)
@@ -355,16 +285,6 @@ class ScriptLoopTracker:
     def variable_restorer(self, loader: int) -> VariableRestorer | None:
         restart = self.script_variables.restart
         return restart.restorer if restart and restart.restorer and self.loaders.find_outer_loop(loader) else None
-
-    def lease_client(self, loader: int) -> LeaseSource | None:
-        return self._loop_state.leases(loader) if self.loaders[loader].is_leased and self._step_claims is None else None
-
-    def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
-        return self._step_claims if self.loaders[loader].is_leased else None
-
-    def before_first_fetch(self) -> None:
-        if self._loop_state.needs_restore:
-            self.loop_calls.before_first_fetch()
 
     def on_batch_fetched(self, loader: int) -> None:
         if self.loaders[loader].state is not ReadState.READING:
@@ -426,7 +346,7 @@ class ScriptLoopTracker:
     def _record_kept_numbers(self, loader: int) -> None:
         if self._is_main_loop(loader):
             loop = None if self.loaders[loader].has_read_ahead else self.loaders.find_outer_loop(loader)
-            self.kept_numbers.record(loader, self.current_epoch(loader), loop.num_batches if loop else 0)
+            self.kept_numbers.record(loader, self.shards.current_epoch(loader), loop.num_batches if loop else 0)
 
     def needs_dummy_batch(self, loader: int) -> bool:
         has_batch = self.loaders[loader].state in (ReadState.READING, ReadState.ENDED)
@@ -467,7 +387,7 @@ class ScriptLoopTracker:
 
     def end_loop(self, loader: int) -> None:
         self.has_trained |= self.loaders[loader].is_training
-        epoch = self.counted_epoch(loader) + 1
+        epoch = self.shards.counted_epoch(loader) + 1
         is_whole = not self.finished
         schedule_start = self._loop_state.schedule_start
         is_step_expected = self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
@@ -475,7 +395,7 @@ class ScriptLoopTracker:
             self._schedulers.init_progress_after_empty_epoch(loader, schedule_start)
         self._follow_schedule_to_epoch_start()
         self._schedulers.expect_call_after_loop()
-        if is_whole and self.counted_epoch(loader) == epoch < UNSYNCED_EPOCH_BASE:
+        if is_whole and self.shards.counted_epoch(loader) == epoch < UNSYNCED_EPOCH_BASE:
             self._listener.after_epoch(loader, epoch)
         if is_step_expected:
             with self._allow_overwriting_weights():
@@ -490,7 +410,7 @@ class ScriptLoopTracker:
     def on_loop_break(self, loader: int) -> None:
         if (restorer := self.variable_restorer(loader)) is not None and restorer.num_batches_before_restart:
             # This loop trained before the restart. Bump the gradient version so that it counts as an epoch.
-            self._grad_version_cache = (self._gradient_change_count() + 1, self._gradient_ids_and_versions())
+            self.gradients.count_as_changed()
         self._report_loop_end(loader, self.loop_calls.on_loop_break, exited_early=True)
 
     def _report_loop_end(
@@ -527,7 +447,7 @@ class ScriptLoopTracker:
         """True if the script has neither stepped nor changed a gradient in its loop over ``loader``."""
         return (
             not self.loaders[loader].has_stepped_in_loop
-            and self._gradient_change_count() == self.loaders[loader].grad_version_at_start
+            and self.gradients.count_changes() == self.loaders[loader].grad_version_at_start
         )
 
     def _close_loop(self, loader: int, *, exited_early: bool) -> int:
@@ -568,10 +488,10 @@ class ScriptLoopTracker:
         if self.has_dummy_batch:
             self.has_dummy_batch = False
             if record.has_stepped_in_loop:
-                self.discard_gradients()
+                self.gradients.discard()
             elif not is_inner_evaluation:
-                self._zero_accumulated_gradients()
-        version = self._gradient_change_count()
+                self.gradients.zero_accumulated()
+        version = self.gradients.count_changes()
         if version == record.grad_version_at_start:
             record.retry_buffer.drop_if_untrained()
         return version
@@ -581,13 +501,13 @@ class ScriptLoopTracker:
     def before_step(self) -> None:
         """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
         call_deferred_handlers()  # normally a wrapped loader runs these signal handlers, but the script may have none
-        self._discard_zeroed_gradients()
+        self.gradients.discard_zeros()
         self.initial_weights.discard()
         self._last_loader.has_stepped_in_loop |= self._last_loader.is_open
         self._has_stepped_on_last_batch = True
         self.num_steps += 1
         if not self._last_batch_is_real or self._replay_state is not ReplayState.OFF:
-            self._gradient_change_count()  # notices a dummy or replayed batch's gradients before they are cleared
+            self.gradients.count_changes()  # notices a dummy or replayed batch's gradients before they are cleared
         self.prefetch_tracker.detect_prefetch()
         for loader, record in self.loaders.items():
             if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != record.num_prefetched:
@@ -628,51 +548,4 @@ class ScriptLoopTracker:
         self._schedulers.before_loop_or_exit()
         self.script_variables.finish()
         self.kept_numbers.finish_restore()
-        self.loop_calls.on_script_end(self._gradient_change_count())
-
-    def discard_gradients(self) -> None:
-        """Clears gradients that must not be applied: those of a dummy batch, or of outdated parameters."""
-        for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.clear_gradients()
-        self._ignore_gradient_change()
-
-    def _zero_accumulated_gradients(self) -> None:
-        """Replaces a dummy batch's gradients by zeros. A script that accumulates may read them after its loop."""
-        self._params_with_zeroed_gradient = [
-            parameter
-            for dist_optimizer in self._dist_optimizers
-            for parameter in dist_optimizer.parameters
-            if parameter.grad is not None and not parameter.grad.is_sparse
-        ]
-        self.discard_gradients()
-        for parameter in self._params_with_zeroed_gradient:
-            parameter.grad = torch.zeros_like(parameter)
-        self._ignore_gradient_change()
-
-    def _discard_zeroed_gradients(self) -> None:
-        """Clears those zeros, unless the script has added to them. A step on zeros would still apply momentum."""
-        if self._params_with_zeroed_gradient:
-            for parameter in self._params_with_zeroed_gradient:
-                if parameter.grad is not None and not parameter.grad.any():
-                    parameter.grad = None
-            if all(parameter.grad is None for parameter in self._params_with_zeroed_gradient):
-                self._ignore_gradient_change()
-            self._params_with_zeroed_gradient = []
-
-    def _ignore_gradient_change(self) -> None:
-        """Keeps the gradients' version counter unchanged after paceline itself has cleared gradients. Otherwise an
-        evaluation would look like training.
-        """
-        self._grad_version_cache = (self._grad_version_cache[0], self._gradient_ids_and_versions())
-
-    def _gradient_change_count(self) -> int:
-        """Returns a number that changes whenever ``backward()`` has added to a gradient."""
-        versions = self._gradient_ids_and_versions()
-        if versions != self._grad_version_cache[1]:
-            self._grad_version_cache = (self._grad_version_cache[0] + 1, versions)
-        return self._grad_version_cache[0]
-
-    def _gradient_ids_and_versions(self) -> object:
-        return gradient_versions(
-            [p for dist_optimizer in self._dist_optimizers for p in dist_optimizer.params_and_embedding_rows]
-        )
+        self.loop_calls.on_script_end(self.gradients.count_changes())

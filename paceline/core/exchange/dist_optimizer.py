@@ -25,6 +25,7 @@ from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
 from paceline.core.exchange.lr_scaler import LrScaler
 from paceline.core.exchange.mapped_gradients import MappedGradients
 from paceline.core.exchange.mapped_parameters import can_map_parameters, would_mapping_free
+from paceline.core.exchange.optimizer_counters import OptimizerCounters
 from paceline.core.exchange.process_group_synchronizer import ProcessGroupSynchronizer
 from paceline.core.exchange.process_groups import ReduceBackend
 from paceline.core.exchange.replica import ParameterReplica
@@ -38,7 +39,6 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.paces import Pace
 from paceline.protocol import messages
-from paceline.protocol.lr_scaling import GainEstimate
 from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, is_excluded
 from paceline.protocol.update_log import LogEntry
 from paceline.system.copy_on_write import CopyOnWriteMapping
@@ -155,6 +155,7 @@ class DistOptimizer(DistOptimizerBase):
             )
         if spec.scales_lr:
             self._lr_scaler = LrScaler(context, memory, lambda: self.family)
+        self.counters = OptimizerCounters(context, pace, memory, self.synchronizer, self._lr_scaler)
         deaths = context.run_state.num_deaths
         if any(deaths):
             with context.lock:
@@ -230,39 +231,6 @@ class DistOptimizer(DistOptimizerBase):
     def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
         super().load_local_state(state)
         save_local_state(self._context, self, self._index, self.step)  # this worker may die before its first exchange
-
-    def counters(self) -> dict[str, Any]:
-        """Returns the counts of steps and of checkpoint loads, normalized so that the run can resume with any number of
-        workers."""
-        return {
-            "number": self.step // self._updates_per_global_step,
-            "loads": self.memory.num_checkpoint_loads[0],
-            "steps": max(self.memory.worker_clocks, default=0),
-            "whole": self.step_synchronizer is None or self.step_synchronizer.last_step_had_all_workers,
-            **self.gain_state(self.step),
-        }
-
-    def gain_state(self, step: int) -> dict[str, GainEstimate]:
-        """Returns what a resume after this step needs for ``--scale-lr``."""
-        return {} if self._lr_scaler is None else {"gain": self._lr_scaler.estimate_after(step)}
-
-    @property
-    def _updates_per_global_step(self) -> int:
-        """The number of updates caused by one gradient from each worker: 1 if gradients are averaged, else the number
-        of workers."""
-        return self._context.job.workers if self._pace.applies_on_arrival else 1
-
-    def load_checkpoint_counters(self, counters: dict[str, Any]) -> None:
-        """Restores the counts of steps and of checkpoint loads on resume. Worker 0 calls it before the first step."""
-        with self._context.lock:
-            self.memory.num_checkpoint_loads[0] = counters["loads"]
-            for worker in range(len(self.memory.worker_clocks)):
-                self.memory.worker_clocks[worker] = counters["steps"]
-            self.synchronizer.resume_at_step(counters["number"] * self._updates_per_global_step)
-            if self.step_synchronizer is not None and counters.get("whole", True):
-                self.step_synchronizer.mark_all_contributed()
-            if self._lr_scaler is not None:
-                self._lr_scaler.restore_estimate(GainEstimate(*counters.get("gain", ())))
 
     def copy_while_updates_paused(self, entry: LogEntry | None, copy: Callable[[], None]) -> None:
         """Calls ``copy``, which copies the parameters for a checkpoint, while no process updates them.

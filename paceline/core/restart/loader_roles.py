@@ -31,7 +31,7 @@ class LoaderRoles:
     def __init__(self, run: RunConnection, restart: ScriptRestart, loops: ScriptLoops) -> None:
         self._run = run
         self._restart = restart
-        self._get_epoch = loops.counted_epoch
+        self._get_epoch = loops.shards.counted_epoch
         self._loaders = loops.loaders
         self.has_unknown_prefetcher = False  # if True, no snapshot is taken within an epoch
         self.is_snapshot_outdated = False  # True if a reading pattern was detected after the last snapshot

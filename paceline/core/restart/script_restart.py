@@ -37,6 +37,7 @@ from paceline.config import Job
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
 from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.data.loader_iterator import ShardQueries
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
 from paceline.core.restart.epoch_skipping import EpochSkipper
@@ -58,6 +59,7 @@ from paceline.core.restart.stored_variables import ADDED, REPLACED, RESUMED, Var
 from paceline.core.restart.variable_restorer import OTHER_SETUP_REASON, OUTDATED_SNAPSHOT_REASON, VariableRestorer
 from paceline.core.restart.variable_saver import VariableSaver
 from paceline.core.schedules.schedulers import can_step_without_metric
+from paceline.core.steps.script_gradients import ScriptGradients
 from paceline.core.variables.saved_variables import SavedVariables
 from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
 from paceline.errors import format_warning
@@ -128,11 +130,11 @@ class ScriptLoops(SecondLoaderLoops, Protocol):
     @property
     def is_on_dummy_batch(self) -> bool: ...
 
-    def discard_gradients(self) -> None: ...
+    @property
+    def shards(self) -> ShardQueries: ...
 
-    def current_epoch(self, loader: int) -> int: ...
-
-    def counted_epoch(self, loader: int) -> int: ...
+    @property
+    def gradients(self) -> ScriptGradients: ...
 
 
 # --- stage 1: the top of the script ---
@@ -439,7 +441,7 @@ class ScriptRestart:
         with ExitStack() as stack:
             # With prefetching or without a loader, the replay ends within the first real step, so keep the gradients.
             if saved.read_ahead is None and saved.step is None:
-                stack.callback(self._loops.discard_gradients)
+                stack.callback(self._loops.gradients.discard)
             if saved.step is None or not script_state.is_saved_in_variable_snapshot:
                 stack.enter_context(self._frozen_state)
                 self._undo_replay = self._frozen_state.enter_context(

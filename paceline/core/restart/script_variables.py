@@ -142,7 +142,9 @@ class ScriptVariables(VariableHooks):
         record = self._loaders[loader]
         is_for_loop = is_fetching_in_for_loop(user_scopes_on_stack())
         self._starting_epoch = None
-        epoch = self._loops.current_epoch(loader) if is_real else self._runtime.variable_calls.current_epoch(loader)
+        epoch = (
+            self._loops.shards.current_epoch(loader) if is_real else self._runtime.variable_calls.current_epoch(loader)
+        )
         loop = OutermostLoaderLoop(
             loader, epoch, record.num_loops_by_epoch[epoch], is_real, is_for_loop, call_site=call_stack_checksum()
         )
@@ -332,7 +334,7 @@ class ScriptVariables(VariableHooks):
         # If the script left the last epoch with ``break``, a remote worker does not know yet that this epoch is over.
         if self._starting_epoch is not None:
             loader, min_epoch = self._starting_epoch
-            epoch = max(self._loops.current_epoch(loader), min_epoch)
+            epoch = max(self._loops.shards.current_epoch(loader), min_epoch)
             loop = OutermostLoaderLoop(
                 loader, epoch, self._loaders[loader].num_loops_by_epoch[epoch], is_real_training=True
             )

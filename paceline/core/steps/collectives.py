@@ -319,11 +319,11 @@ class Collectives:
                     # Other workers may have stepped since this worker has last copied the parameters.
                     replaced.refresh_parameters()
                 dist_optimizer.publish_initial_state()
-                counters = None if replaced is None else replaced.counters()
+                counters = None if replaced is None else replaced.counters.state_dict()
                 if resumed is not None:
                     counters = resumed.training_state["exchanges"][index]
                 if counters is not None:
-                    dist_optimizer.load_checkpoint_counters(counters)
+                    dist_optimizer.counters.load_state_dict(counters)
                 self._mark_shared_memory_filled()
             dist_optimizer.pull_initial_parameters(self.open_memory_fd)
             # A resumed script first needs that memory for its initial weights.

@@ -44,6 +44,7 @@ class _PeerLoaderHooksStub:
         self.epoch = 0
         self.loaders = ScriptLoaders()
         self.loop_calls = self
+        self.shards = self
 
     def current_epoch(self, loader: int) -> int:
         return self.epoch
@@ -183,7 +184,7 @@ class DispatchedLoader(WorkerLoader):
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[tuple[Any, int]]:
         self._request("begin", leased=leases is not None)
-        self._epoch_tracker.before_first_fetch()
+        self._epoch_tracker.shards.before_first_fetch()
         while (item := self._request("next")) is not None:
             if skip:
                 skip -= 1
@@ -191,7 +192,7 @@ class DispatchedLoader(WorkerLoader):
                 yield item
 
     def _request(self, kind: str, *, leased: bool = False) -> Any:
-        request = msgspec.msgpack.encode((kind, self._epoch_tracker.current_epoch(self._loader_id), leased))
+        request = msgspec.msgpack.encode((kind, self._epoch_tracker.shards.current_epoch(self._loader_id), leased))
         response = _receive_message(self._connection) if _send_message(self._connection, request) else None
         if response is None:
             raise RunAbortedError("worker 0, which reads the data for this worker, has ended")

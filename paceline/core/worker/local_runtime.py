@@ -551,8 +551,8 @@ class LocalRuntime:
         for worker in range(self._run_state.rank_limit):
             self.components.reconciler.commit_data_position(worker, memory.data_position(worker, step))
         state = self._data_position_state_dict()
-        counts = [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers]
-        counts[index] |= {"number": step, **self.dist_optimizers[index].gain_state(step)}
+        counts = [dist_optimizer.counters.state_dict() for dist_optimizer in self.dist_optimizers]
+        counts[index] |= {"number": step, **self.dist_optimizers[index].counters.gain_state(step)}
         if primary.is_primary(index):
             state["leading"] = index, primary.to_global_step(step), step
         run_step = state["leading"][1]

@@ -16,7 +16,7 @@ from torch import nn, optim
 
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.data.data_shard import DataShard
-from paceline.core.epochs.script_loops import LoopState
+from paceline.core.epochs.shard_lookup import LoopState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.restart.script_restart import RunConnection

@@ -61,8 +61,8 @@ def make_empty_changes(dist_optimizers: Sequence[DistOptimizer], rank: int, pace
 
 def _copy_shared_state(dist_optimizer: DistOptimizer) -> dict[str, Any]:
     shared = {
-        "steps": dist_optimizer.counters()["steps"],
-        "gain": [*dist_optimizer.counters().get("gain", ())],
+        "steps": dist_optimizer.counters.state_dict()["steps"],
+        "gain": [*dist_optimizer.counters.state_dict().get("gain", ())],
         "weights": dict(dist_optimizer.named_parameter_values()),
         "states": {
             name: {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}

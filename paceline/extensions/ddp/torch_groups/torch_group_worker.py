@@ -189,7 +189,7 @@ class TorchGroupWorker(DdpWorker):
             self._load_shards()
         elif not was_replaying and self.runtime.loop_state.is_checkpoint_due:
             self._lockstep.save_checkpoint_if_due()  # now, since the script is about to change its shards
-            self._clean_up_after_restart()
+            self._replay_report.flush()
 
     def stop_counting_steps(self, why: str) -> None:
         """Lets the script run on as under torchrun."""
@@ -207,7 +207,7 @@ class TorchGroupWorker(DdpWorker):
 
     def _is_snapshot_due(self, number: int) -> bool:
         """Uses no time budget, since all ranks must decide alike."""
-        return self._must_snapshot or number == FIRST_STEP_BEFORE_SKIP
+        return self._snapshot_timer.is_required(number)
 
     def _take_snapshot(self, store_history: Callable[[bytes], None]) -> None:
         super()._take_snapshot(store_history)

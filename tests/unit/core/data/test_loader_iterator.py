@@ -11,7 +11,7 @@ from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.protocol.script_loaders import BatchRetryBuffer, ScriptLoaders
 
 
-class FakeEpochTracker(loader_iterator.LoaderHooks):
+class FakeEpochTracker(loader_iterator.LoaderHooks, loader_iterator.ShardQueries):
     """Of a worker whose pushes may be dropped; ``gradient_applied`` by the script below, as an exchange would."""
 
     finished = False
@@ -21,6 +21,10 @@ class FakeEpochTracker(loader_iterator.LoaderHooks):
         self.gradient_applied: bool | None = None
         self.loaders = ScriptLoaders()
         self.prefetch_tracker = PrefetchTracker()
+
+    @property
+    def shards(self) -> loader_iterator.ShardQueries:
+        return self
 
     def start_loop(self, loader: int, length: int | None) -> bool:
         return True
