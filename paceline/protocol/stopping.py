@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
+from paceline.protocol.step_units import RunSteps
+
 LOSS_CHECK_INTERVAL = 100  # number of steps between loss checks; the loss is also checked after each epoch
 
 
@@ -24,7 +26,7 @@ class StopRules:
     def needs_loss(self) -> bool:
         return self.target_loss is not None or self.patience is not None
 
-    def check_step_limit(self, step: int) -> str | None:
+    def check_step_limit(self, step: RunSteps) -> str | None:
         if self.max_steps is not None and step >= self.max_steps:
             return f"{step} {'step' if step == 1 else 'steps'} done"
         return None

@@ -23,9 +23,9 @@ from paceline.config import Job, config_file
 from paceline.config.conflicts import balance_conflict
 from paceline.core.advice.slow_network import SlowNetworkCheck
 from paceline.core.advice.straggler_report import straggler_advice
+from paceline.core.checkpoint.sync_mode_conversion import count_finished_steps
 from paceline.core.launcher.recorder import RunRecorder
 from paceline.core.launcher.resume_progress import (
-    count_finished_steps,
     last_recorded_step,
     missing_state_warning,
     restarted_epoch_warning,
@@ -62,7 +62,7 @@ class RunReporter(RunRecorder):
         steps = None
         if documents is not None:
             after = last_recorded_step(documents["state"], job)
-            steps = count_finished_steps(documents["state"], job)
+            steps = count_finished_steps(documents["state"])
             reduce_history.truncate_after_step(directory, documents["state"]["step"])
         super().__init__(job, directory, records.put, argv, resume_step=steps)
         self.run_info.fingerprint = salt_hashes(job_fingerprint(config.file_snapshot))

@@ -12,14 +12,14 @@ from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.missing_workers import missing_workers_warning, read_missing_workers
 from paceline.core.checkpoint.part_positions import find_misplaced_ranks
+from paceline.core.checkpoint.sync_mode_conversion import count_finished_steps
 from paceline.core.memory.run_state import RunState
-from paceline.core.memory.stop_stats import decode_total_steps
 from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
 from paceline.core.positions.position_record import restore_positions
 from paceline.core.positions.stream_logs import has_epoch_begun
 from paceline.core.variables import variable_files
 from paceline.errors import format_warning
-from paceline.paces import parse_pace
+from paceline.protocol.step_units import counts_periods
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD, READ_WHOLE
 
 
@@ -29,16 +29,7 @@ def last_recorded_step(state: dict[str, Any], job: Job) -> int:
         if "leading" in state and state["exchanges"]:
             return int(state["leading"][1])  # the number of steps, summed over the script's models
         return int(state["exchanges"][0]["number"]) if state["exchanges"] else 0
-    return int(state["step"])
-
-
-def count_finished_steps(state: dict[str, Any], job: Job) -> int:
-    """Returns the step count for ``--steps`` and metrics. At ``async:H``, ``state["step"]`` counts H steps as one."""
-    saved_pace = parse_pace(state["pace"])
-    if saved_pace.applies_on_arrival and saved_pace.local_steps > 1 and job.pace.applies_on_arrival:
-        workers: int = state.get("initial_workers", state["workers"])  # version 0.6.0 has not saved it
-        return decode_total_steps(state["accounts"]) // workers
-    return int(state["step"])
+    return int(state["step"]) if counts_periods(job.pace) else count_finished_steps(state)
 
 
 def restarted_epoch_warning(state: dict[str, Any], job: Job) -> str:
@@ -90,7 +81,7 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
             run_state.stream_readings[loader_id] = by_shard if loader_state.get("by_shard") else READ_WHOLE
     restore_positions(state, run_state, job)
     run_state.early_stopping_stats.restore(state["accounts"])
-    run_state.early_stopping_stats.total_steps = float(count_finished_steps(state, job) * job.workers)
+    run_state.early_stopping_stats.total_steps = float(count_finished_steps(state) * job.workers)
     run_state.journal.commit()
 
 

@@ -18,6 +18,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.worker_signals import interrupt_script
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol import messages
+from paceline.protocol.step_units import RunSteps
 from paceline.protocol.stopping import LOSS_CHECK_INTERVAL, StopRules
 from paceline.protocol.update_log import LogEntry
 
@@ -154,7 +155,7 @@ class TrainingTermination:
             is_requested=next_action == ACTION_SAVE,
         )
         reason = self._stop_rules.check_step_limit(
-            progress.steps_at_last_average if self._pace.averages_parameters else global_step
+            RunSteps(progress.steps_at_last_average if self._pace.averages_parameters else global_step)
         )
         should_check_loss = (
             reason is None
@@ -175,11 +176,11 @@ class TrainingTermination:
 
     def local_step_stop_reason(self) -> str | None:
         """Returns the reason to end training now, or None."""
-        return self._stop_rules.check_step_limit(self._progress.step_number)
+        return self._stop_rules.check_step_limit(self._progress.num_finished_steps)
 
     def stop_if_step_limit_reached(self) -> None:
         """Ends training if a resumed run had already reached its step limit."""
-        reason = self._stop_rules.check_step_limit(self._progress.step_number)
+        reason = self._stop_rules.check_step_limit(self._progress.num_finished_steps)
         if reason is not None:
             self.end_training(reason)
 
@@ -225,7 +226,7 @@ class TrainingTermination:
         for member in entry.members:
             self._run_state.trained_samples[member] += self._run_state.last_gradient_samples[member]
         reason = self._stop_rules.check_step_limit(
-            version if self._pace.quorum else int(stop_stats.total_steps) // progress.num_initial_workers
+            RunSteps(version if self._pace.quorum else int(stop_stats.total_steps) // progress.num_initial_workers)
         )
         step = version // pushes_per_step
         is_requested = (
@@ -315,7 +316,7 @@ class TrainingTermination:
     def end_if_ended_during_barrier(self, status: int) -> None:
         """In synchronous modes, ends training if other workers ended it while this one waited at an epoch's end."""
         if status and not self.finished:
-            self.end_training(self._stop_rules.check_step_limit(self._progress.step_number) or "", status)
+            self.end_training(self._stop_rules.check_step_limit(self._progress.num_finished_steps) or "", status)
 
     def stop_after_last_complete_step(self) -> None:
         """Stops as on Ctrl-C, but without waiting for another step. Raises KeyboardInterrupt."""
@@ -327,7 +328,7 @@ class TrainingTermination:
         if status != _INTERRUPTED:
             return
         if self._dist_optimizers:
-            checkpoint_id = self._progress.num_global_updates
+            checkpoint_id: int = self._progress.num_global_updates
             with self._lock:
                 saves_shared = not any(status == _INTERRUPTED for status in self._run_state.end_status)
                 self._run_state.end_status[self._rank] = _INTERRUPTED

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -16,6 +16,7 @@ from paceline.core.steps.primary_optimizer import PrimaryOptimizerTracker
 from paceline.core.steps.sample_weights import GradientSampleCounter
 from paceline.protocol import messages
 from paceline.protocol.position import TrainingPosition
+from paceline.protocol.step_units import Periods, Pushes, RunSteps, counts_periods
 
 _METRICS_FLUSH_INTERVAL_S = 0.2
 
@@ -46,6 +47,7 @@ class WorkerProgress:
         # How many gradients count as one step of the run. The number stays the same when workers join or leave, so that
         # a step always means the same number of samples.
         self.pushes_per_step = self.num_initial_workers if self._pace.applies_on_arrival else 1
+        self._step_unit: Callable[[int], RunSteps | Periods] = Periods if counts_periods(self._pace) else RunSteps
         self.sample_counter = GradientSampleCounter()
         self.primary_optimizer = PrimaryOptimizerTracker(dist_optimizers, context.lock)
         # Loader index -> number of finished epochs when the loader was wrapped.
@@ -87,21 +89,25 @@ class WorkerProgress:
         self._longest_step_compute_s = 0.0  # longest computing time between two steps
 
     @property
-    def step_number(self) -> int:
-        """The run's step count.
-
-        In asynchronous modes, N gradients count as one step if the run began with N workers.
-        """
+    def step_number(self) -> RunSteps | Periods:
+        """The value of ``run.step``. In asynchronous modes, N pushes count as one if the run began with N workers."""
         if not self._dist_optimizers:
-            return 0
+            return RunSteps(0)
         if self._pace.averages_parameters:
-            return self.steps_at_last_average + self.primary_optimizer.dist_optimizer.period.num_steps
-        return self.num_global_updates // self.pushes_per_step
+            return RunSteps(self.steps_at_last_average + self.primary_optimizer.dist_optimizer.period.num_steps)
+        return self._step_unit(self.num_global_updates // self.pushes_per_step)
 
     @property
-    def num_global_updates(self) -> int:
+    def num_finished_steps(self) -> RunSteps:
+        """The count that ``--steps`` limits."""
+        if counts_periods(self._pace):
+            return RunSteps(int(self._run_state.early_stopping_stats.total_steps) // self.num_initial_workers)
+        return RunSteps(self.step_number)
+
+    @property
+    def num_global_updates(self) -> Pushes:
         """Number of synchronous steps, or of asynchronously applied gradients, in the run so far."""
-        return self.primary_optimizer.to_global_step(self.primary_optimizer.dist_optimizer.step)
+        return Pushes(self.primary_optimizer.to_global_step(self.primary_optimizer.dist_optimizer.step))
 
     @property
     def has_missed_steps(self) -> bool:

@@ -197,7 +197,7 @@ class ScalarReducer:
         if not call.is_training and not memory.call_description(self._rank).startswith("run.broadcast"):
             total = self._add_values_of_departed_workers(call, total)
         end = memory.results_file_size
-        step = self._components.progress.step_number
+        step: int = self._components.progress.step_number
         # After the end of training, save the sum with the next step's number, so that a resumed run computes it again.
         if any(self._run_state.end_status):
             step += 1
