@@ -38,8 +38,6 @@ DEATHS_FREE_TAILS = True
 # Schedulers. The README says what goes wrong in each case.
 # A resume with another number of workers, from the first epoch or while the run lacks the step of a remainder.
 SCHEDULES_ARE_RESIZED_EARLY = False
-# A warm-up under ``if scheduler.last_epoch < n``, with workers that are not in lockstep.
-WARM_UPS_STOP_BY_LAST_EPOCH = False
 # A warm-up with accumulation whose first missing call is in the batch of a ``break``, also not in lockstep.
 WARM_UPS_STOP_AT_BREAK = False
 # ``break`` before the step of a leased batch.

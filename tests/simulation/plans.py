@@ -303,8 +303,6 @@ def _without_known_scheduler_failures(plan: Plan) -> Plan:
         plan = replace(plan, steps_at_last_batch=False)
     if plan.batch_limit and isinstance(plan.pace, Async) and not known.ASYNC_PERIODS_END_BY_BREAK:
         plan = replace(plan, pace=Async())
-    if not plan.is_in_lockstep and not known.WARM_UPS_STOP_BY_LAST_EPOCH:
-        plan = replace(plan, counts_warm_up_calls=True)
     breaks_after_interval = plan.batch_limit and plan.interval > 1 and not plan.breaks_before_step
     if breaks_after_interval and not plan.is_in_lockstep and not known.WARM_UPS_STOP_AT_BREAK:
         plan = replace(plan, warm_up_steps=0)

@@ -187,7 +187,7 @@ class SchedulerTracker:
             self._progress[scheduler] = progress._replace(periodic=self._progress[scheduler].periodic)
         elif progress.is_stepped_by_run:
             self._progress[scheduler] = progress.after_skipped_call()
-            self._follow(scheduler, position)
+            self._follow(scheduler, position, is_call=True)
         else:
             self._progress[scheduler] = progress.after_steps(1)
         return progress.is_stepped_by_run
@@ -200,11 +200,11 @@ class SchedulerTracker:
                 self._progress[scheduler] = skipped._replace(periodic=progress.periodic)
         self._has_trained_in_loop = True
 
-    def _follow(self, scheduler: LRScheduler, position: SchedulePosition) -> None:
+    def _follow(self, scheduler: LRScheduler, position: SchedulePosition, *, is_call: bool = False) -> None:
         progress = self._progress.get(scheduler, UNKNOWN_PROGRESS).at_position(position)
         self._progress[scheduler] = progress
         if (num_due := progress.count_due_steps(position)) or (progress.is_warm_up and progress.call_lag > 0):
-            self._step(scheduler, partial(take_due_steps, scheduler, progress, num_due))
+            self._step(scheduler, partial(take_due_steps, scheduler, progress, num_due, is_call=is_call))
 
     def _step(self, scheduler: LRScheduler, take_steps: Callable[[], SchedulerProgress]) -> None:
         self._is_stepping = True

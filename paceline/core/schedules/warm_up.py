@@ -14,14 +14,19 @@ from paceline.protocol.schedule import SchedulerProgress
 _TOLERANCE = 1e-6  # relative; some schedulers reach their peak by many multiplications
 
 
-def take_due_steps(scheduler: LRScheduler, progress: SchedulerProgress, num_due: int) -> SchedulerProgress:
+def take_due_steps(
+    scheduler: LRScheduler, progress: SchedulerProgress, num_due: int, *, is_call: bool
+) -> SchedulerProgress:
+    """``is_call``: True within the script's own call of ``step()``."""
     num_taken = 0
     is_warm_up = progress.is_warm_up
     while is_warm_up and num_taken < max(num_due, progress.call_lag):
         before = _relative_rate(scheduler)
         if num_taken >= num_due and before <= 1 + _TOLERANCE:
             break
-        undo = prepare_undo(scheduler) if num_taken >= progress.call_lag else None
+        # A script that stops by ``last_epoch`` makes extra calls while the count lags, so skipped calls prove nothing.
+        may_pass_peak = before > 1 + _TOLERANCE or (is_call and not num_taken)
+        undo = None if may_pass_peak and num_taken < progress.call_lag else prepare_undo(scheduler)
         step_scheduler(scheduler, 1)
         rate = _relative_rate(scheduler)
         if undo is not None and rate > max(before, 1 + _TOLERANCE):
