@@ -23,6 +23,12 @@ pytestmark = pytest.mark.timeout(400)
 
 DRIVE = "/content/drive/MyDrive"
 SENTENCE = "You may pack my box with five dozen jugs "
+COMPARE_LOSSES = f"""
+tokens = tokenizer.encode({SENTENCE * 7!r}, return_tensors="pt")
+with model.disable_adapter():
+    print(model(tokens, labels=tokens).loss.item())
+print(model(tokens, labels=tokens).loss.item())
+"""
 
 
 def needs(module: str) -> pytest.MarkDecorator:
@@ -77,20 +83,18 @@ def save_tiny_language_model(directory: Path) -> None:
         pytest.param("--qlora", id="qlora", marks=[pytest.mark.long, needs("bitsandbytes")]),  # `make programs`
     ],
 )
-def test_saved_adapter_loads_and_lowers_loss(flag: str, runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_saved_adapter_loads_and_lowers_loss(flag: str, runner: Runner) -> None:
     page = read_page("fine-tuning.md", {"HuggingFaceTB/SmolLM2-135M-Instruct": "tiny"})
     save_tiny_language_model(runner.cwd / "tiny")
     runner.write("notes.txt", SENTENCE * 1000)
     end_without_warning(start_recipe(runner, page, flag))
 
-    monkeypatch.chdir(runner.cwd)
-    variables = {}
-    exec(readme.blocks(page, "python")[-1], variables)
-    model = variables["model"]
-    tokens = variables["tokenizer"].encode(SENTENCE * 7, return_tensors="pt")
-    with model.disable_adapter():
-        base_loss = model(tokens, labels=tokens).loss.item()
-    assert model(tokens, labels=tokens).loss.item() < base_loss - 0.02
+    # In a process of its own, since PEFT would load the adapter to the simulated device of an earlier test.
+    runner.write("load.py", readme.blocks(page, "python")[-1] + COMPARE_LOSSES)
+    loaded = runner.python("load.py", HF_HUB_OFFLINE="1")
+    assert loaded.code == 0, loaded.err
+    base_loss, loss = map(float, loaded.out.split()[-2:])
+    assert loss < base_loss - 0.02
 
 
 @pytest.mark.slow
