@@ -84,7 +84,7 @@ def next_snapshot_action(view: SnapshotView) -> RestartAction | None:
 
 class ReplayPlan(NamedTuple):
     num_batches: int
-    rereads: bool  # True if the loader yields the same batches as before the restart; else a later one stands for them
+    rereads: bool  # True if the loader yields the same batches as before the restart; else it repeats one batch
     is_snapshot_outdated: bool = False  # True if the batches since the snapshot cannot be replayed
     lacks_prefetched_batch: bool = False
 

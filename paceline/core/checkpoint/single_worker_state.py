@@ -1,7 +1,7 @@
 """Encodes the script's state in a single-worker run, where a replacement worker has no peer to copy it from.
 
 The state consists of the models' buffers, the objects passed to ``run.keep``, and schedulers such as
-``ReduceLROnPlateau``. Numbers in ``run.keep`` and schedulers that only count steps are restored from more recent
+``ReduceLROnPlateau``. Numbers in ``run.keep`` and schedulers that only count steps are restored from the more recent
 restart record (``protocol/restart_record.py``).
 """
 

@@ -16,10 +16,7 @@ from paceline.core.restart.fast_forward import FastForward
 from paceline.core.restart.restart_recorder import RestartRecorder
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol.restart_record import RestartRecord
-from paceline.protocol.schedule import (
-    SchedulerCount,
-    SchedulerSeek,
-)
+from paceline.protocol.schedule import SchedulerCount, SchedulerSeek
 
 
 class ScheduleRestorer:

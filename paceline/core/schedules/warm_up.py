@@ -24,7 +24,7 @@ def take_due_steps(
         before = _relative_rate(scheduler)
         if num_taken >= num_due and before <= 1 + _TOLERANCE:
             break
-        # A script that stops by ``last_epoch`` makes extra calls while the count lags, so skipped calls prove nothing.
+        # A script that stops by ``last_epoch`` makes extra calls while the count lags. These must not pass the peak.
         may_pass_peak = before > 1 + _TOLERANCE or (is_call and not num_taken)
         undo = None if may_pass_peak and num_taken < progress.call_lag else prepare_undo(scheduler)
         step_scheduler(scheduler, 1)

@@ -83,7 +83,7 @@ class FallbackChecks:
             refuse("optimizer.step() without DistributedDataParallel", why=why)
 
     def prefer_torch_groups(self, what: str) -> None:
-        """Starts the run again on them, unless that would lose steps or the options rule them out."""
+        """Starts the run again on torch's groups, unless that would lose steps or the options rule them out."""
         is_new_run = not self._runtime.variable_calls.restart_reason
         if is_new_run and self._log.num_steps <= FIRST_STEP_BEFORE_SKIP and can_use_torch_groups(self._job):
             require_torch_groups(what)
