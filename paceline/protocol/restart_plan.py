@@ -42,7 +42,7 @@ class RunView(NamedTuple):
 
 
 def next_run_action(view: RunView) -> RestartAction | None:
-    """Returns None if the script just reads the loop's batches."""
+    """Returns None if the loop runs normally, with real batches."""
     if view.is_within_replayed_batch:
         return RestartAction.REPEAT_LOOP
     if view.has_joined:

@@ -24,7 +24,8 @@ from paceline.protocol.step_units import SchedulePosition
 _MIN_STREAK = 2
 _MIN_STREAK_ACROSS_EPOCHS = 3
 _MIN_STREAK_AFTER_SKIP = 8
-# A script calls early at its last batch. It may get more batches after that, and so do it several times in one loop.
+# A script may call its scheduler at its last batch, before the interval is over. If it then takes over another worker's
+# batches, it makes several such early calls in one loop.
 _MAX_EARLY_CALLS = 4
 
 
@@ -89,8 +90,10 @@ def count_steps(pattern: CallPattern, position: SchedulePosition, known: KnownCo
 
 
 class PatternProgress(NamedTuple):
-    """Learns the interval and the remainder. While a worker's own batches match the run's position, its calls are the
-    scheduler's steps. Afterwards the pattern gives them."""
+    """Learns every how many batches the script calls its scheduler, and what it does about an epoch's last batches.
+
+    The calls pass unchanged until the worker's batch count differs from the run's position. Then ``count_steps``
+    decides."""
 
     start: SchedulePosition  # the run's position at the start of the scheduler's current epoch
     steps_at_start: int
@@ -221,7 +224,7 @@ class PatternProgress(NamedTuple):
         )
         return PatternProgress(self.start, steps, steps, length, pattern, self.is_regular, True, offset=offset)
 
-    def after_call_behind_loop(self) -> PatternProgress:
+    def after_call_outside_loop(self) -> PatternProgress:
         is_new = self.pattern.remainder < Remainder.STEPPED_AFTER_LOOP
         pattern = self.pattern._replace(remainder=Remainder.STEPPED_AFTER_LOOP) if is_new else self.pattern
         steps = self.steps_at_start + (is_new and self.had_remainder) if self.has_drifted else self.num_steps + 1

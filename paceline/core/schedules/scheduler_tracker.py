@@ -264,7 +264,7 @@ class SchedulerTracker:
             return False
         # A dummy batch leaves a remainder that the epoch may not have had.
         has_drifted = progress.periodic.has_drifted or not self._had_real_batch
-        periodic = progress.periodic._replace(has_drifted=has_drifted).after_call_behind_loop()
+        periodic = progress.periodic._replace(has_drifted=has_drifted).after_call_outside_loop()
         return self._answer_call(scheduler, progress._replace(periodic=periodic), periodic.start)
 
     def skip_remainder(self) -> None:

@@ -452,9 +452,9 @@ class DdpWorker(Worker):
         there may be deleted."""
         has_evaluated = self.evaluations.has_evaluated
         return (
-            self._snapshot_timer.is_required(number)
+            self._snapshot_timer.needs_snapshot(number)
             or self.log.is_large
-            or self._snapshot_timer.is_affordable(number, is_wanted=has_evaluated or self.log.has_new_barrier)
+            or self._snapshot_timer.has_time_for_snapshot(number, is_wanted=has_evaluated or self.log.has_new_barrier)
             or (has_evaluated and self._snapshotter.has_unsaved_model_copy())
         )
 

@@ -1,4 +1,4 @@
-"""Finds training that paceline's own path would get wrong, and moves the run to torch's process groups."""
+"""Detects weight updates that paceline cannot average or save, and restarts the run on torch's process groups."""
 
 from __future__ import annotations
 

@@ -16,10 +16,10 @@ class SnapshotTimer:
         self._budget = SnapshotTimeBudget()
         self._snapshot_cost_s = 0.0
 
-    def is_required(self, number: int) -> bool:
+    def needs_snapshot(self, number: int) -> bool:
         return self.must_snapshot or number == FIRST_STEP_BEFORE_SKIP
 
-    def is_affordable(self, number: int, *, is_wanted: bool) -> bool:
+    def has_time_for_snapshot(self, number: int, *, is_wanted: bool) -> bool:
         """``is_wanted``: True to take one before the budget's next regular snapshot is due."""
         has_time = self._budget.has_budget_left or time.monotonic() - self.last_step_s > self._snapshot_cost_s
         return (is_wanted and has_time) or (self._budget.may_be_due and self._budget.is_due(number))

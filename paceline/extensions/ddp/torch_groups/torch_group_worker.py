@@ -207,7 +207,7 @@ class TorchGroupWorker(DdpWorker):
 
     def _is_snapshot_due(self, number: int) -> bool:
         """Uses no time budget, since all ranks must decide alike."""
-        return self._snapshot_timer.is_required(number)
+        return self._snapshot_timer.needs_snapshot(number)
 
     def _take_snapshot(self, store_history: Callable[[bytes], None]) -> None:
         super()._take_snapshot(store_history)
