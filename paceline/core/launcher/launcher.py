@@ -544,7 +544,10 @@ class Launcher:
                 case effects.SendSharedMemory(rank=rank, collective_id=seq):
                     memory, fd = self._shared_segments[seq]
                     self._processes.send(("worker", rank), memory, (fd,))
-                case effects.AddProcess(role="server") | effects.ReplaceProcess(role="server" | "party"):
+                case effects.ReplaceProcess(role="server", rank=rank):
+                    run_state.wait_reasons[run_state.max_workers + rank] = 0  # as ``mark_dead`` does for a worker
+                    self._processes.fork("server", rank)
+                case effects.AddProcess(role="server") | effects.ReplaceProcess(role="party"):
                     self._processes.fork(effect.role, effect.rank)
                 case effects.ReplaceProcess(rank=rank):
                     self._mark_worker_dead(rank, permanent=False)

@@ -448,6 +448,7 @@ class RunState(TrackedRunState):
 
     def mark_dead(self, worker: int, *, permanent: bool) -> None:
         """Announces that a worker has died. ``permanent``: no replacement follows. Only the launcher calls this."""
+        self.wait_reasons[worker] = 0  # a replacement that is still starting waits for no one
         self.num_deaths[worker] += 1
         if permanent:
             # Collective calls, such as run.barrier, no longer wait for the dead worker. The next optimizer step still

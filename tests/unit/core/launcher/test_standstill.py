@@ -64,6 +64,12 @@ def test_waiting_for_busy_or_restarting_worker_is_no_error(run_state: RunState) 
     assert run_watch(run_state, alive=WORKERS[:1]) == ("", 0)
 
 
+def test_waiting_for_slowly_starting_replacement_is_no_error(run_state: RunState) -> None:
+    """The worker was killed while it waited, and its replacement is still importing the script's libraries."""
+    run_state.mark_dead(1, permanent=False)
+    assert run_watch(run_state) == ("", 0)
+
+
 def test_waiting_for_launcher_is_no_error(run_state: RunState) -> None:
     """All workers have come to the same wrap."""
     run_state.wait_state[0] = run_state.wait_state[1] = COLLECTIVES_LOADER_ID + 1
