@@ -190,6 +190,8 @@ class ScriptStateRestorer:
             transfer.announce_state_request()
         state = self._request_or_read_state()
         self._may_have_state_requests = True
+        if state is not None and state[0].get("is_behind") and not self.has_stale_script_state:
+            return  # the answer is from a worker that has missed steps, and this one has not
         # Ask again in the next epoch only if a peer is known to have the state by then.
         position = None if state is None else read_position(state[0])
         transfer.has_provisional_state = position not in (None, NO_POSITION, self._progress.script_position)
