@@ -47,7 +47,7 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup demo test ci hosts acceptance long trackers newest versions release check lint types format simulate groups defaults \
-  programs combinations elsewhere gpu docs soak machines fuzz bench clean
+  portable programs combinations elsewhere gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -63,7 +63,7 @@ test: $(READY) ## run the tests
 	@echo "starting $(CORES) processes, which import PyTorch and all tests: the first results come within a minute"
 	@$(PYTEST) --numprocesses $(CORES) $(ARGS)
 
-HOST_TESTS := tests/hosts tests/starters tests/combinations tests/thresholds
+HOST_TESTS := tests/systems tests/hosts tests/starters tests/combinations tests/thresholds
 
 ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other libraries, and a rotating part of long
 	@$(PYTEST) -m ci $(HOST_TESTS:%=--ignore %) $(ARGS)
@@ -144,6 +144,12 @@ OF_SYNC = sync clipping accumulation parameter_edits several_models frozen scrip
 
 groups: $(READY) ## the tests of pace sync with gradients that torch's process groups average (gloo)
 	@TEST_GROUPS=gloo $(PYTEST) -m "(ci or not long) and not shared_memory" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
+
+# The tests of whole processes that need nothing which only Linux has.
+PORTABLE = run resume kills deaths one_hash interrupt errors input_prompts launch scale leases sums paces
+
+portable: $(READY) ## the tests of whole processes with the code for macOS, and without what macOS lacks
+	@_PACELINE_PORTABLE=1 $(PYTEST) -m "(ci or not long) and not linux_only" $(PORTABLE:%=tests/process/test_%.py) $(ARGS)
 
 defaults: $(READY) ## the tests of pace sync under another default dtype of torch, and under another default device
 	@for default in bfloat16 meta; do \

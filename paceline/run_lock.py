@@ -8,7 +8,7 @@ the same machine.
 from __future__ import annotations
 
 import os
-import struct
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,6 +16,9 @@ from pathlib import Path
 import msgspec
 
 from paceline.errors import UsageError
+from paceline.system.file_io import open_file, write_at
+from paceline.system.file_locks import claim_file, is_claimed
+from paceline.system.shell_words import quote_word
 
 LOCK_FILE = "lock"
 # With --hosts, an agent process starts each machine's workers. This subdirectory has one locked directory per agent.
@@ -23,7 +26,6 @@ AGENTS_DIRECTORY = "hands"
 # With --hosts: the file with the start arguments of a machine's agent; deleted when the run ends.
 AGENT_CONFIG_FILE = "order.json"
 COORDINATOR_FILE = "coordinator"  # with --hosts: file that names the machine that now coordinates the run
-FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
 
 
 class _Owner(msgspec.Struct, frozen=True):
@@ -39,23 +41,21 @@ class _Owner(msgspec.Struct, frozen=True):
 def lock_run_directory(directory: Path) -> Iterator[None]:
     """Locks ``directory``, so that no other process can train in it. Raises UsageError if it is already locked, and
     OSError if it cannot be written."""
-    import fcntl  # imported late, since Windows does not have it
-
     if is_locked(directory):
         raise still_running_error(directory)
-    fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+    fd = open_file(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT)
     try:
         try:
-            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
-        except (BlockingIOError, PermissionError):
+            claim_file(fd)
+        except BlockingIOError:
             raise still_running_error(directory) from None
         except OSError:
             pass  # a file system without locks
-        owner = _Owner(os.getpid(), os.uname().nodename, _process_start_time_s(os.getpid()))
+        owner = _Owner(os.getpid(), socket.gethostname(), _process_start_time_s(os.getpid()))
         try:
             with suppress(OSError):  # the disk may be full; the lock works without the owner's PID in the file
                 os.ftruncate(fd, 0)
-                os.pwrite(fd, msgspec.json.encode(owner), 0)
+                write_at(fd, msgspec.json.encode(owner), 0)
             yield
         finally:
             with suppress(OSError):
@@ -66,17 +66,14 @@ def lock_run_directory(directory: Path) -> Iterator[None]:
 
 def is_locked(directory: Path) -> bool:
     """True if a process trains in ``directory``."""
-    import fcntl
-
     try:
         with open(directory / LOCK_FILE, "rb") as file:
-            lock_info = fcntl.fcntl(file, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
-        return bool(FLOCK.unpack(lock_info)[0] != fcntl.F_UNLCK)
+            return is_claimed(file.fileno())
     except FileNotFoundError:
         return False
     except OSError:  # a file system without locks
         owner = _read_owner(directory)
-        if owner is None or owner.host != os.uname().nodename:
+        if owner is None or owner.host != socket.gethostname():
             return False
         return abs(_process_start_time_s(owner.pid) - owner.start_time_s) < 1
 
@@ -98,7 +95,9 @@ def still_running_error(directory: Path) -> UsageError:
     owner = _read_owner(directory)
     fix = "wait until it has ended"
     if owner is not None:
-        fix = f"kill -INT {owner.pid}" + f"   (on {owner.host})" * (owner.host != os.uname().nodename)
+        fix = f"paceline stop {quote_word(str(directory))}" + f"   (on {owner.host})" * (
+            owner.host != socket.gethostname()
+        )
     why = "stop the run first: this saves a checkpoint"
     return UsageError(f"run {directory.name!r} is still running", why=why, fix=fix)
 

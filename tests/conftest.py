@@ -13,6 +13,7 @@ import pytest
 from hypothesis import settings
 
 from paceline.errors import STRICT_ENV_VAR
+from paceline.system.operating_system import PORTABLE_ENV_VAR
 from tests.support import replica_warnings, rotation
 from tests.support.paths import ROOT
 from tests.support.processes import fork_server
@@ -76,6 +77,15 @@ def pytest_collection() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """`make portable` runs the processes that tests start on a stand-in for macOS. pytest's own keep all of Linux."""
+    if os.environ.get(PORTABLE_ENV_VAR):
+        os.environ["PYTHONPATH"] += f"{os.pathsep}{ROOT / 'tests/support/systems/like_macos'}"
+        os.environ["TEST_LOADERS_FORK"] = "1"  # the scripts of these tests lack the guard of the main module
+        if not session.config.option.no_fork_server:
+            fork_server.install()  # again, for the new environment
 
 
 @pytest.hookimpl(wrapper=True)

@@ -68,7 +68,7 @@ from paceline.starters.torchrun.torchrun_replication import (
     fetch_latest_run_from_nodes,
 )
 from paceline.starters.torchrun.torchrun_starter import TorchrunStarter
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 _HASH_SEED_NOTE = (
     "note: under torchrun, the order of a Python set of strings differs between processes. If the script numbers "

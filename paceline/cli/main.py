@@ -20,6 +20,7 @@ from paceline.cli.terminal.output import build_json_result, print_error, print_j
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors, reopen_closed_std_streams
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import Interrupted, PacelineError, UsageError
+from paceline.system.file_io import open_file
 
 _HELP_FLAGS = ("-h", "--help", "--help-all")
 # Commands that train; with --json, they print a JSON result even after an error
@@ -42,7 +43,7 @@ def main(tokens: Sequence[str] | None = None) -> NoReturn:
         code = run_command_line(args)
         sys.stdout.flush()
     except BrokenPipeError:  # stdout was closed, as by `paceline runs list | head`
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        os.dup2(open_file(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 1
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a Ctrl-C while Python exits would print a traceback
     sys.exit(code)

@@ -23,12 +23,12 @@ from paceline.cli.terminal.output import print_error
 from paceline.core.patches import patch_list
 from paceline.core.process import process_context as contexts
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
-from paceline.core.process.script_children import keep_children_after_exit
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import PacelineError, UsageError
 from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE
 from paceline.starters.torchrun import torchrun
 from paceline.starters.torchrun.kind_agreement import broadcast_uses_wrap, end_run_to_use_wrap
+from paceline.system.group_kill import keep_children_after_exit
 
 
 def _exec_script(program: Script, directory: str, environment: Mapping[str, str]) -> NoReturn:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from paceline.errors import HostError
+from paceline.system.default_route import find_default_interface
 
 # Name prefixes of container and VM network interfaces. Other hosts cannot reach these interfaces.
 _VIRTUAL_INTERFACE_PREFIXES = (
@@ -139,22 +139,7 @@ def list_local_interfaces() -> list[NetworkInterface]:
     ]
 
 
-def default_route_interface(routes: str) -> str | None:
-    """Returns the interface of the default route. ``routes`` is the text of /proc/net/route."""
-    fields = [line.split() for line in routes.splitlines()[1:]]
-    candidates = [
-        (int(columns[6]), columns[0])
-        for columns in fields
-        if len(columns) >= 8 and columns[1] == columns[7] == "00000000"
-    ]
-    return min(candidates)[1] if candidates else None
-
-
 def detect_local_address(requested: str | None) -> AdvertisedAddress:
     """Returns the address at which other hosts reach this machine. ``requested``: an interface's name, an address or a
     network; None chooses automatically. Raises HostError."""
-    try:
-        route = default_route_interface(Path("/proc/net/route").read_text())
-    except OSError:
-        route = None
-    return choose_address(list_local_interfaces(), requested, route)
+    return choose_address(list_local_interfaces(), requested, find_default_interface())

@@ -11,13 +11,14 @@ import base64
 import binascii
 import os
 import secrets
-import shlex
 import stat
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 
 from paceline.errors import ConfigError
+from paceline.system.file_io import open_file
+from paceline.system.users import find_exposure
 
 KEY_BYTES = 32
 KEY_FILE_ENV_VAR = "PACELINE_JOB_KEY_FILE"
@@ -69,7 +70,7 @@ def create_job_key_file(path: str | Path, secret: bytes = b"") -> JobKey:
     created."""
     secret = secret or secrets.token_bytes(KEY_BYTES)
     try:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        fd = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         raise ConfigError(
             f"{path} exists already",
@@ -79,7 +80,7 @@ def create_job_key_file(path: str | Path, secret: bytes = b"") -> JobKey:
     except OSError as error:
         raise ConfigError(f"the job key's file {path} cannot be created: {error.strerror}") from None
     with os.fdopen(fd, "w", encoding="ascii") as file:
-        os.fchmod(fd, 0o600)  # regardless of the umask
+        os.chmod(path, 0o600)  # regardless of the umask
         file.write(secret.hex() + "\n")
     return JobKey(secret)
 
@@ -99,13 +100,12 @@ def job_key_from_env(environment: Mapping[str, str]) -> JobKey | None:
 def read_job_key(path: str | Path) -> JobKey:
     """Reads a key from a file that belongs to this user and that no other user can read. Raises ConfigError."""
     try:
-        # O_NONBLOCK: do not block if the path is a pipe
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        fd = open_file(path, os.O_RDONLY, wait_for_pipe=False)
     except OSError as error:
         raise ConfigError(f"the job key's file {path} cannot be read: {error.strerror}", fix=_CREATE_KEY_HINT) from None
     try:
         # check the open file, not the path, which may point to another file by now
-        _check_file_permissions(path, os.fstat(fd))
+        _check_file_permissions(path, fd)
         text = os.read(fd, _MAX_FILE_BYTES + 1)
     finally:
         os.close(fd)
@@ -114,22 +114,12 @@ def read_job_key(path: str | Path) -> JobKey:
     return JobKey(_parse_key(text.decode("ascii", "replace"), str(path)))
 
 
-def _check_file_permissions(path: str | Path, file_stat: os.stat_result) -> None:
-    if not stat.S_ISREG(file_stat.st_mode):
+def _check_file_permissions(path: str | Path, fd: int) -> None:
+    if not stat.S_ISREG(os.fstat(fd).st_mode):
         raise ConfigError(f"the job key's file {path} is not a regular file")
-    if file_stat.st_uid != os.geteuid():
-        raise ConfigError(
-            f"the job key's file {path} belongs to user {file_stat.st_uid}; it must belong to user {os.geteuid()}",
-            why="the file's owner can read and replace the key",
-            fix=f"make a copy of your own: install -m 600 {shlex.quote(str(path))} COPY",
-        )
-    mode = stat.S_IMODE(file_stat.st_mode)
-    if mode & 0o177:
-        raise ConfigError(
-            f"the job key's file {path} has mode {mode:04o}; it must be 0600",
-            why="others could read the key, and with it join the job",
-            fix=f"chmod 600 {shlex.quote(str(path))}",
-        )
+    if exposure := find_exposure(fd, str(path)):
+        why = "others could read the key, and with it join the job"
+        raise ConfigError(f"the job key's file {path} {exposure.what}", why=why, fix=exposure.fix)
 
 
 def _parse_key(text: str, source: str) -> bytes:

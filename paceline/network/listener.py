@@ -13,7 +13,6 @@ import logging
 import selectors
 import socket
 import ssl
-import struct
 import threading
 from collections.abc import Callable, Generator
 from contextlib import suppress
@@ -33,6 +32,7 @@ from paceline.protocol.hosts.link_session import (
     refusal_reason,
     validate_hello,
 )
+from paceline.system.tcp_options import allow_port_sharing, set_low_watermark
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +42,6 @@ LOG_WINDOW_S = 10.0  # seconds before a refused connection is logged again with 
 MAX_LOGS_PER_WINDOW = 16  # at most this many refused connections are logged in LOG_WINDOW_S seconds
 _BACKLOG = 256
 _TLS_HEADER_BYTES = 5
-_TCP_INFO_RECEIVED = struct.Struct("=128xQ")  # linux/tcp.h: tcpi_bytes_received
 
 
 class RefusalLogLimiter:
@@ -66,6 +65,7 @@ class _HalfOpenConnection:
     sock: socket.socket
     address: str
     deadline_s: float
+    received_bytes: int = 0
     handshake_generator: Generator[int, None, Hello] = field(init=False)
 
 
@@ -184,7 +184,7 @@ class Listener:
         sock.setblocking(False)
         if self._settings.credentials is not None:
             # Start TLS only when the client has sent data. This halves the time that a silent client costs this thread.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _TLS_HEADER_BYTES)
+            set_low_watermark(sock, _TLS_HEADER_BYTES)
         pending = _HalfOpenConnection(sock, f"{host}:{port}", self._settings.clock() + HANDSHAKE_TIMEOUT_S)
         pending.handshake_generator = self._handshake(pending)
         self._half_open_connection_by_fd[sock.fileno()] = pending
@@ -195,10 +195,11 @@ class Listener:
 
     def _advance_handshake(self, pending: _HalfOpenConnection) -> None:
         try:
-            awaited_events = next(pending.handshake_generator)
-            if _received_bytes(pending.sock) > MAX_HANDSHAKE_BYTES:
+            pending.received_bytes += _count_unread_bytes(pending.sock)  # a step reads them all, or is the last
+            if pending.received_bytes > MAX_HANDSHAKE_BYTES:
                 limit = f"{MAX_HANDSHAKE_BYTES // 1024} KiB"
                 raise FrameError(f"the peer sent more than {limit} before the handshake was finished")
+            awaited_events = next(pending.handshake_generator)
         except StopIteration as done:
             self._unregister_half_open(pending)
             self._admit_peer(pending, done.value)
@@ -215,7 +216,7 @@ class Listener:
         """Runs the handshake without blocking: yields the selector event to wait for, and returns the peer's Hello."""
         sock = pending.sock
         if self._settings.credentials is not None:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+            set_low_watermark(sock, 1)
             if self._authorizer is not None:
                 self._authorizer.update_trusted_keys(self._settings.credentials.server_context)
             secure = self._settings.credentials.server_context.wrap_socket(
@@ -308,8 +309,7 @@ def reserve_port(host: str, port: int = 0) -> socket.socket:
             socket.create_server((host, port), family=_address_family(host, port)).close()
         with contextlib.ExitStack() as opened:
             sock = opened.enter_context(socket.socket(_address_family(host, port), socket.SOCK_STREAM))
-            # Lets this user's other processes bind the port too. Clients cannot connect until one of them listens.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            allow_port_sharing(sock)  # clients cannot connect until one of this user's processes listens
             sock.bind((host, port))
             opened.pop_all()
             return sock
@@ -346,7 +346,9 @@ def _make_listen_error(error: OSError, host: str, port: int) -> HostError:
     return HostError(f"cannot listen at {address_text}: {error.strerror or error}")
 
 
-def _received_bytes(sock: socket.socket) -> int:
-    """Returns how many bytes the peer has sent so far; 0 if the kernel does not report this."""
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RECEIVED.size)
-    return int(_TCP_INFO_RECEIVED.unpack(info)[0]) if len(info) == _TCP_INFO_RECEIVED.size else 0
+def _count_unread_bytes(sock: socket.socket) -> int:
+    """Counts below TLS, since OpenSSL does not tell how much it has read."""
+    try:
+        return len(socket.socket.recv(sock, MAX_HANDSHAKE_BYTES + 1, socket.MSG_PEEK))
+    except OSError:  # nothing has arrived, or the next read reports the error
+        return 0

@@ -1,7 +1,7 @@
 """Listens at a machine's shared port (``shared_port.py``), and hands each connection to the requested listener.
 
 The socket itself goes to the listener's process, so no data is relayed and TLS stays end to end. The acceptor reaches
-only Unix sockets of its own run and user. Until a connection has requested a listener, it is subject to limits like
+only local sockets of its own run and user. Until a connection has requested a listener, it is subject to limits like
 those in ``listener.py``.
 """
 
@@ -21,6 +21,7 @@ from paceline.network import shared_port
 from paceline.network.link import HANDSHAKE_TIMEOUT_S
 from paceline.network.listener import MAX_HALF_OPEN, open_listening_socket
 from paceline.network.shared_port import REQUEST, SharedPort
+from paceline.system.local_sockets import LocalListener, pass_socket
 
 _POLL_INTERVAL_S = 0.5
 _IN_USE_TIMEOUT_S = 5.0
@@ -87,7 +88,7 @@ class PortAcceptor:
         shared = self._shared_port
         with ExitStack() as opened:
             try:
-                opened.enter_context(socket.socket(socket.AF_UNIX)).bind(shared.socket_name(f"at-{shared.address}"))
+                opened.enter_context(LocalListener(shared.socket_name(f"at-{shared.address}")))
             except OSError:
                 return None
             sock = opened.enter_context(listen_when_free(shared.address, shared.port))
@@ -142,16 +143,12 @@ class PortAcceptor:
         self._drop(sock)
 
     def _pass_to_listener(self, sock: socket.socket, request: bytes) -> bytes:
-        """Sends the socket to the listener that ``request`` names, without blocking. Returns the answer to the peer."""
+        """Sends the socket to the listener that ``request`` names. Returns the answer to the peer."""
         _, run_id, number = REQUEST.unpack(request)
         if run_id.rstrip(b"\0") != self._shared_port.run_id.encode() and number != shared_port.JOIN_LISTENER:
             return shared_port.OTHER_RUN
         try:
-            with socket.socket(socket.AF_UNIX) as listener:
-                listener.setblocking(False)
-                listener.connect(self._shared_port.socket_name(number))
-                shared_port.check_peer_uid(listener)
-                socket.send_fds(listener, [b"!"], [sock.fileno()])
+            pass_socket(self._shared_port.socket_name(number), sock)
         except OSError:
             return shared_port.NO_LISTENER
         return shared_port.ACCEPTED

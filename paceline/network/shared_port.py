@@ -3,7 +3,7 @@
     client --"PCLP" | run's ID, 16 bytes | listener's number u32--> acceptor (port_acceptor.py) --the socket--> listener
            <--one byte: accepted, or why not-----------------------
 
-A listener then has a Unix socket in place of a TCP port, and the "port" of its address is only a number. The port is
+A listener then has a local socket in place of a TCP port, and the "port" of its address is only a number. The port is
 the same on all machines, unless a host has the form ``HOST:PORT``, as behind a forwarded port. A process uses the
 shared port within a ``with use_shared_port`` block, and so do the child processes that it starts in that block.
 """
@@ -22,6 +22,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from paceline.errors import HostError
+from paceline.system.local_sockets import LocalListener
 
 MAGIC = b"PCLP"
 REQUEST = struct.Struct("<4s16sI")
@@ -32,11 +33,8 @@ OTHER_RUN = b"?"
 _RANDOM_NUMBERS = range(2**17, 2**31)
 JOIN_LISTENER = 2**16  # of ``paceline join``, which needs no run ID, since a resume changes that
 _ENV_VAR = "_PACELINE_SHARED_PORT"
-_SOCKET_NAME_PREFIX = b"\0paceline-port-"
-_HANDOFF_TIMEOUT_S = 1.0  # short, since the acceptor sends the socket as soon as it has connected
 _PREDECESSOR_TIMEOUT_S = 5.0
 _RETRY_INTERVAL_S = 0.05
-_PEER_CREDENTIALS = struct.Struct("3i")
 
 
 @dataclass(frozen=True)
@@ -58,25 +56,20 @@ class SharedPort:
         """Returns where to connect for a listener's host. Many routers do not forward connections from inside."""
         return (self.address, self.port) if host == self.forwarded else split_host_and_port(host, self.port)
 
-    def socket_name(self, listener: int | str) -> bytes:
-        """Returns the name of a listener's abstract Unix socket."""
-        return _SOCKET_NAME_PREFIX + f"{self.run_id}-{listener}".encode()
+    def socket_name(self, listener: int | str) -> str:
+        return f"paceline-port-{self.run_id}-{listener}"
 
     def listen(self, number: int = 0) -> tuple[socket.socket, int]:
         """Listens as listener ``number`` (0: a random number). Returns a socket for ``accept_connection``, and the
         number. Raises HostError."""
         number = number or secrets.choice(_RANDOM_NUMBERS)
         deadline_s = time.monotonic() + _PREDECESSOR_TIMEOUT_S
-        sock = socket.socket(socket.AF_UNIX)
         while True:
             try:
-                sock.bind(self.socket_name(number))
-                sock.listen(socket.SOMAXCONN)
-                return sock, number
+                return LocalListener(self.socket_name(number)), number
             except OSError as error:
                 # Retry if the address is in use: the kernel may not yet have closed the socket of a killed process.
                 if error.errno != errno.EADDRINUSE or time.monotonic() > deadline_s:
-                    sock.close()
                     raise HostError(f"cannot listen behind port {self.port}: {error.strerror}") from None
                 time.sleep(_RETRY_INTERVAL_S)
 
@@ -135,26 +128,9 @@ def open_connection(address: tuple[str, int], timeout_s: float) -> socket.socket
 
 def accept_connection(listening_socket: socket.socket) -> socket.socket:
     """Accepts the next connection on a TCP socket, or on a socket from ``SharedPort.listen``. Raises OSError."""
-    sock, _ = listening_socket.accept()
-    if sock.family != socket.AF_UNIX or not listening_socket.getsockname().startswith(_SOCKET_NAME_PREFIX):
-        return sock
-    with sock:
-        check_peer_uid(sock)
-        sock.settimeout(_HANDOFF_TIMEOUT_S)
-        _, descriptors, _, _ = socket.recv_fds(sock, 1, 1)
-    if not descriptors:
-        raise ConnectionAbortedError(errno.ECONNABORTED, "the acceptor has sent no socket")
-    connection = socket.socket(fileno=descriptors[0])
-    connection.set_inheritable(False)
-    connection.setblocking(True)
-    return connection
-
-
-def check_peer_uid(sock: socket.socket) -> None:
-    """Raises PermissionError if the other end of a Unix socket belongs to another user."""
-    _, uid, _ = _PEER_CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size))
-    if uid != os.geteuid():
-        raise PermissionError(f"the socket belongs to user {uid}")
+    if isinstance(listening_socket, LocalListener):
+        return listening_socket.accept_passed_socket()
+    return listening_socket.accept()[0]
 
 
 def format_address(address: tuple[str, int]) -> str:

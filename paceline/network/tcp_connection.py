@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import socket
 import ssl
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 
 from paceline.network.wire import BufferedStream
 from paceline.protocol.frame import FrameError
+from paceline.system.tcp_options import has_send_room, set_ack_timeout, set_low_watermark
 
 # a link's two TCP connections: the process that connects writes on UP, and reads on DOWN
 UP = 0
@@ -63,7 +63,7 @@ class TransferDetector:
 def configure_socket(sock: socket.socket, timeout_s: float, ack_timeout_s: float) -> None:
     """Sets the timeout for each socket call (``timeout_s``) and for TCP acknowledgements (``ack_timeout_s``)."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(ack_timeout_s * 1000))
+    set_ack_timeout(sock, ack_timeout_s)
     sock.settimeout(timeout_s)
 
 
@@ -75,18 +75,7 @@ class SendSocket:
         self._closed = False
 
     def can_write_without_blocking(self, size_bytes: int) -> bool:
-        """True if writing this many bytes would not block. Assumes that half of the send buffer is usable, since the
-        kernel uses the rest for bookkeeping."""
-        import fcntl  # not imported at the top of the file, since Windows has no fcntl
-        import termios
-
-        queued = bytearray(4)
-        try:
-            fcntl.ioctl(self.sock.fileno(), termios.TIOCOUTQ, queued)
-            capacity = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) // 2
-        except (OSError, ValueError):  # the socket was closed
-            return False
-        return int.from_bytes(queued, sys.byteorder) + size_bytes <= capacity
+        return has_send_room(self.sock, size_bytes)
 
     def write(self, header: bytes, payload: memoryview | None) -> None:
         """Writes a frame. Raises OSError if the connection is broken, or has sent MAX_TLS_RECORDS with one TLS key."""
@@ -147,7 +136,7 @@ class ReceiveSocket:
 
     def _set_low_watermark(self, size_bytes: int) -> None:
         if size_bytes != self._low_watermark_bytes:
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
+            set_low_watermark(self.sock, size_bytes)
             self._low_watermark_bytes = size_bytes
 
 

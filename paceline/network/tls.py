@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from paceline.errors import HostError
 from paceline.network.job_key import JobKey
-from paceline.system.system_calls import memfd_create
+from paceline.system.nameless_files import private_path_with
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -134,15 +134,8 @@ def _make_ssl_context(protocol: int, trusted: bytes, pem: bytes) -> ssl.SSLConte
         # Send no session tickets: paceline resumes no TLS session, and a client that only writes would not read them.
         context.num_tickets = 0
     context.load_verify_locations(cadata=trusted)
-    # ``ssl`` reads a private key only from a file, so write it to a nameless file that vanishes when closed.
-    fd = memfd_create("paceline-certificate")
-    try:
-        os.fchmod(fd, 0o600)
-        with os.fdopen(os.dup(fd), "wb") as file:
-            file.write(pem)
-        context.load_cert_chain(f"/proc/self/fd/{fd}")
-    finally:
-        os.close(fd)
+    with private_path_with(pem) as path:  # ``ssl`` reads a private key only from a file
+        context.load_cert_chain(path)
     return context
 
 

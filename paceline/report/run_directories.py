@@ -55,7 +55,7 @@ class RunDirectoryContents:
         """The name of the host that coordinates a ``--hosts`` run, as last recorded in this directory; else ""."""
         with suppress(OSError, ValueError):
             files = [directory / COORDINATOR_FILE for directory in agent_directories(self.directory)]
-            return max(files, key=lambda path: path.stat().st_mtime_ns).read_text()
+            return max(files, key=lambda path: path.stat().st_mtime_ns).read_text(encoding="utf-8")
         return ""
 
     @property

@@ -207,13 +207,13 @@ def _open_wandb(run: TrackerRunInfo) -> TrackerSession:
         project=project or run.project,
         name=run.directory.name,
         group=settings.run_group or (run.directory.name if is_offline else None),
-        id=id_path.read_text() if id_path.exists() and not is_offline else None,
+        id=id_path.read_text(encoding="utf-8") if id_path.exists() and not is_offline else None,
         resume="allow",
         config=run.settings,
         settings=wandb.Settings(console="off", finish_timeout=FLUSH_TIMEOUT_S),
     )
     if not is_offline:
-        id_path.write_text(tracker_run.id)
+        id_path.write_text(tracker_run.id, encoding="utf-8")
     # Use a separate step metric: W&B's own counter cannot go back when a run resumes from an earlier checkpoint.
     tracker_run.define_metric("*", step_metric="step")
 
@@ -226,11 +226,13 @@ def _open_mlflow(run: TrackerRunInfo) -> TrackerSession:
     id_path = run.directory / "mlflow.id"
     active_run = mlflow.active_run()  # not None on a retry, if the earlier call failed after `start_run`
     if active_run is None:
-        active_run = mlflow.start_run(id_path.read_text() if id_path.exists() else None, run_name=run.directory.name)
+        active_run = mlflow.start_run(
+            id_path.read_text(encoding="utf-8") if id_path.exists() else None, run_name=run.directory.name
+        )
     run_id = active_run.info.run_id
     if not id_path.exists():
         mlflow.log_params(run.settings)
-        id_path.write_text(run_id)
+        id_path.write_text(run_id, encoding="utf-8")
 
     def log(points: MetricQueue) -> None:
         while points:

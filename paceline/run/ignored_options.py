@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -11,6 +10,7 @@ from paceline.config import FIELD_ALIASES, Job, option_name
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.protocol import messages
+from paceline.system.shell_words import join_words
 
 # Options that change the result even with a single process. All other options only control how workers cooperate.
 _SINGLE_PROCESS_OPTIONS = (
@@ -64,4 +64,4 @@ def _format_flags(options: Mapping[str, Any]) -> str:
     flags = []
     for name, value in options.items():
         flags += [f"--{option_name(name).replace('_', '-')}", *([] if value is True else [str(value)])]
-    return shlex.join([*flags, sys.argv[0]])
+    return join_words([*flags, sys.argv[0]])

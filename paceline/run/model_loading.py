@@ -14,6 +14,7 @@ from paceline.core.process import file_sharing
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings.warm_start import load_saved_model
 from paceline.store_address import check_store_address, is_address, parse_run_dir
+from paceline.system.file_locks import lock_file
 
 _Model = TypeVar("_Model", bound=nn.Module)
 # Subdirectory for downloaded runs, so that a resume does not mistake them for local runs.
@@ -42,8 +43,6 @@ def load_model(
 
 def _fetch_run(address: str) -> Path:
     """Returns a local copy of a run in an object store. On each machine, the first worker downloads the run."""
-    import fcntl  # imported late, since Windows has no fcntl
-
     from paceline.starters.copies.object_store import StoreDirectory, require_store_driver
     from paceline.starters.copies.store_download import fetch_run
 
@@ -61,9 +60,9 @@ def _fetch_run(address: str) -> Path:
     directory = parse_run_dir(os.environ.get("PACELINE_RUN_DIR") or "runs") / _FETCHED_DIRECTORY
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        with (directory / "lock").open("a") as lock:
+        with (directory / "lock").open("a", encoding="utf-8") as lock:
             with suppress(OSError):  # a file system without locks
-                fcntl.flock(lock, fcntl.LOCK_EX)
+                lock_file(lock.fileno())
             return fetch_run(address, directory)[0]
     except OSError as error:
         fix = "choose another directory: export PACELINE_RUN_DIR=DIR"

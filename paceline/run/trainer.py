@@ -89,7 +89,7 @@ class Trainer:
         directory = Path(summary.run)
         with torch.no_grad():
             self.model.load_state_dict(load_file(directory / _MODEL_FILE_NAME))
-        lines = (directory / "metrics.jsonl").read_text().splitlines()
+        lines = (directory / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
         return Trained(self.model, [json.loads(line) for line in lines], directory, summary)
 
 

@@ -33,7 +33,7 @@ from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.remote.link_probe import measure_link, time_probe
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.protocol.hosts.trial_reports import MAX_TIMED_STEPS, TRIAL_NOTICE_KIND, WorkerTrialReport
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 _POLL_INTERVAL_S = 0.1
 

@@ -26,7 +26,9 @@ from paceline.network.key_value_store import KeyValueServer
 from paceline.network.listener import reserve_port
 from paceline.network.shared_port import split_host_and_port
 from paceline.starters.shell_quoting import quote_command_for_any_shell
+from paceline.system.operating_system import CAN_FORK
 from paceline.system.spawn import python_call_command
+from paceline.system.spawned_process import SpawnedProcess
 
 
 def reserve_proxy_ports(host: str, job: Job) -> list[socket.socket]:
@@ -145,6 +147,16 @@ def start_module_process(
     # it for a minute.
     threading.Thread(target=_write_and_close, args=(process.stdin, msgspec.json.encode(config)), daemon=True).start()
     return process
+
+
+def start_agent_process(
+    module: str, config: Any, *sockets: socket.socket, log: IO[bytes] | None = None
+) -> subprocess.Popen[bytes] | SpawnedProcess:
+    """Like ``start_module_process``, for a process of this machine that must get no Ctrl-C from the terminal."""
+    if not CAN_FORK:
+        return SpawnedProcess(module, (), sockets, data=msgspec.json.encode(config), output=log)
+    fds = [sock.fileno() for sock in sockets]
+    return start_module_process(module, config, *fds, pass_fds=fds, stdout=log, stderr=log, start_new_session=True)
 
 
 def _write_and_close(pipe: IO[bytes], data: bytes) -> None:

@@ -16,7 +16,7 @@ from paceline.protocol import messages
 from paceline.protocol.hosts.process_kill import ProcessKill
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.starter import ProcessEnded, ProcessId, Starter
-from paceline.system.system_calls import wait_readable
+from paceline.system.terminal_io import wait_for_input
 
 _POLL_INTERVAL_S = 0.1
 _RETRY_DELAY_S = 2.0
@@ -62,7 +62,7 @@ class ProcessMonitor(threading.Thread):
                 self._launcher.flush()
 
     def _read_reports(self) -> list[list[str]]:
-        if not wait_readable([self._report_fd], _POLL_INTERVAL_S):
+        if not wait_for_input(self._report_fd, _POLL_INTERVAL_S):
             return []
         if not (data := os.read(self._report_fd, 1 << 16)):
             self._is_closed.wait(_POLL_INTERVAL_S)

@@ -45,7 +45,7 @@ from paceline.starters.coordinator_address import local_address_for_peer
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.remote_process import WorkerExitHandler, WorkerHost, connect_worker_to_proxy
 from paceline.starters.transfer_progress import start_reporting_transfers
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 from paceline.system.prctl import die_with_parent, set_process_name
 
 _READ_CHUNK_BYTES = 1 << 15

@@ -24,7 +24,6 @@ from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.patches import patch_list
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
-from paceline.core.process.script_children import keep_children_after_exit
 from paceline.core.process.user_traceback import format_exception_line
 from paceline.core.process.worker_signals import reserve_signals
 from paceline.errors import HostError, PacelineError
@@ -42,6 +41,7 @@ from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.starters.script_failure import describe_script_failure, has_script_trained
 from paceline.system import allocator
+from paceline.system.group_kill import keep_children_after_exit
 from paceline.system.signals import handle_signals
 
 _CONNECT_TIMEOUT_S = 30.0

@@ -39,7 +39,7 @@ from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.process_monitor import ProcessMonitor
 from paceline.starters.starter import Placement, Starter
 from paceline.system.file_clock import read_file_clock_ns
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 from paceline.system.signals import handle_signals
 
 NO_CHECKPOINT_TEXT = "from the start, as there is no checkpoint,"

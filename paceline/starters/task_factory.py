@@ -10,7 +10,7 @@ from paceline.network.key_value_store import KeyValueServer
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import start_tcp_store_server
 from paceline.starters.starter import Placement, ProcessId
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 
 class TaskFactory:

@@ -34,6 +34,6 @@ def _report_transfers(path: Path) -> None:
 def read_transfer(path: Path) -> tuple[int, int]:
     """Returns the received and the total bytes of the current transfer; zeros if there is none."""
     with suppress(OSError, ValueError):
-        done_bytes, total_bytes = map(int, path.read_text().split())
+        done_bytes, total_bytes = map(int, path.read_text(encoding="utf-8").split())
         return done_bytes, total_bytes
     return 0, 0

@@ -1,1 +1,1 @@
-"""Wraps the Linux features that paceline needs: system calls, shared memory, processes. Contains no training logic."""
+"""Wraps what differs between Linux, macOS and Windows: files, processes, shared memory. Contains no training logic."""

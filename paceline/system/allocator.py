@@ -8,8 +8,10 @@ pages.
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Mapping, MutableMapping
+
+from paceline.system.operating_system import IS_LINUX
+from paceline.system.system_calls import libc
 
 _TUNABLES_VARIABLE = "GLIBC_TUNABLES"
 # Blocks up to 32 MB (glibc's limit) come from a heap, which keeps up to 256 MB of freed memory. Each larger block gets
@@ -28,14 +30,13 @@ _MMAP_THRESHOLD = -3
 def malloc_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Returns environment variables that make glibc keep freed memory; none if the user has configured an allocator."""
     user_variables = ("LD_PRELOAD", _TUNABLES_VARIABLE)
-    if any(environment.get(name) for name in user_variables) or any(name.startswith("MALLOC_") for name in environment):
-        return {}
-    return {_TUNABLES_VARIABLE: _TUNABLES}
+    is_configured = any(map(environment.get, user_variables)) or any(name.startswith("MALLOC_") for name in environment)
+    return {_TUNABLES_VARIABLE: _TUNABLES} if IS_LINUX and not is_configured else {}
 
 
 def retain_freed_memory(environment: Mapping[str, str]) -> None:
     """Makes glibc keep the memory that this process frees, unless the user has configured an allocator."""
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(libc(), "mallopt", None)
     if mallopt is not None and malloc_environment(environment):
         mallopt(_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         mallopt(_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)

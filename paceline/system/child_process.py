@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 import os
-import signal
 import subprocess
 import time
 from typing import Protocol
+
+from paceline.system.processes import kill_process
 
 _POLL_INTERVAL_S = 0.005
 
@@ -31,7 +32,7 @@ class ForkedChild:
 
     def kill(self) -> None:
         if self._exit_code is None:
-            os.kill(self.pid, signal.SIGKILL)
+            kill_process(self.pid)
 
     def wait(self, timeout: float | None = None) -> int:
         """Returns the exit code. Raises subprocess.TimeoutExpired."""

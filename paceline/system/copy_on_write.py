@@ -15,6 +15,7 @@ from typing import TypeAlias
 import numpy as np
 
 from paceline.system import segment
+from paceline.system.operating_system import CAN_REMAP_MEMORY
 from paceline.system.process_memory import count_page_faults
 from paceline.system.system_calls import check_libc_result, libc
 
@@ -107,6 +108,8 @@ def find_private_pages(start: int, stop: int) -> list[ByteRange]:
 def is_supported() -> bool:
     """True if copy-on-write mappings show other processes' writes on this system, and written pages can be detected.
     Sandboxes with their own kernel may lack either feature."""
+    if not CAN_REMAP_MEMORY:
+        return False
     size = 2 * _PAGE_BYTES
     fd = segment.create("a trial", segment.HUGE_PAGE_BYTES)
     try:

@@ -69,7 +69,7 @@ def _lock_name(name: str, timeout_s: float) -> Iterator[None]:
 
 
 def _open_existing(name: str, size_bytes: int) -> int | None:
-    sockets = Path("/proc/net/unix").read_text(errors="replace")
+    sockets = Path("/proc/net/unix").read_text(encoding="utf-8", errors="replace")
     for pid, number in re.findall(rf"@{re.escape(name)}/(\d+)/(\d+)$", sockets, re.MULTILINE):
         path = f"/proc/{pid}/fd/{number}"
         with suppress(OSError), ExitStack() as resources:  # the process may have ended, or belong to another user

@@ -55,7 +55,7 @@ def mount_overlays(directory: Path, user_directories: set[str]) -> None:
         for path in (str(directory / "run"), str(directory / "written"), *user_directories)
     }
     reports, changes_directory = (f"/proc/self/fd/{fds.pop(str(directory / name))}" for name in ("run", "written"))
-    lines = Path("/proc/self/mountinfo").read_text(errors="surrogateescape").splitlines()
+    lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     mounts = {re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), line.split()[4]) for line in lines}
     overlay = partial(_mount_overlay, changes_directory=changes_directory, option=option)
     overlaid = _mount_overlays_recursively("/", mounts, overlay)
@@ -82,7 +82,7 @@ def _unshare_mount_namespace() -> str:
         if (current.st_uid, current.st_gid) != (user, group):
             raise OSError(errno.EOVERFLOW, "the current directory belongs to another user or group")
         for file, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):
-            Path("/proc/self", file).write_text(text)
+            Path("/proc/self", file).write_text(text, encoding="utf-8")
     _mount(None, "/", flags=_MS_REC | _MS_PRIVATE)
     return option
 

@@ -8,9 +8,16 @@ from __future__ import annotations
 import math
 import os
 import re
+import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+
+from paceline.system.operating_system import IS_LINUX
+
+if sys.platform != "win32":
+    import resource
 
 _PROC = Path("/proc")
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -38,28 +45,44 @@ def available_memory_bytes() -> int:
 
 def ulimit_headroom_bytes() -> int:
     """Returns how much memory this process, or a fork of it, can allocate before ``ulimit -d`` or ``-v`` stops it."""
-    import resource  # imported late, since Windows does not have it
-
-    limits = {
-        "VmData": resource.getrlimit(resource.RLIMIT_DATA)[0],
-        "VmSize": resource.getrlimit(resource.RLIMIT_AS)[0],
-    }
-    headroom = 2**62
-    for line in _read_or_empty(_PROC / "self/status").splitlines():
-        name, _, used = line.partition(":")
-        if limits.get(name, resource.RLIM_INFINITY) != resource.RLIM_INFINITY:
-            headroom = min(headroom, limits[name] - int(used.split()[0]) * 1024)
+    headroom = _NO_LIMIT_BYTES
+    if IS_LINUX:
+        limits = {
+            "VmData": resource.getrlimit(resource.RLIMIT_DATA)[0],
+            "VmSize": resource.getrlimit(resource.RLIMIT_AS)[0],
+        }
+        for line in _read_or_empty(_PROC / "self/status").splitlines():
+            name, _, used = line.partition(":")
+            if limits.get(name, resource.RLIM_INFINITY) != resource.RLIM_INFINITY:
+                headroom = min(headroom, limits[name] - int(used.split()[0]) * 1024)
     return headroom
 
 
-def raise_open_file_limit_if_near(fd: int) -> None:
-    """Doubles the soft ``RLIMIT_NOFILE``, up to the hard limit, once the new descriptor ``fd`` exceeds half of it."""
-    with suppress(ImportError, ValueError, OSError):  # Windows has no such limit; macOS has a hidden maximum
-        import resource
+def read_open_file_limits() -> tuple[int, int] | None:
+    """Returns the soft and the hard limit; None on Windows, which has no such setting."""
+    if sys.platform == "win32":
+        return None
+    else:
+        return resource.getrlimit(resource.RLIMIT_NOFILE)
 
+
+def raise_open_file_limit(fd: int = 512) -> None:
+    """Raises the soft limit, up to the hard one, once the new descriptor ``fd`` exceeds half of it. The default gives
+    macOS the 1,024 files that Linux allows."""
+    if sys.platform != "win32":
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if 0 < soft < 2 * fd:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (2 * soft if hard < 0 else min(2 * soft, hard), hard))
+            wanted = max(2 * soft, 2 * fd)
+            with suppress(ValueError, OSError):  # macOS has a hidden maximum
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(wanted, hard), hard))
+
+
+def loader_memory_limit_bytes() -> float:
+    """Returns the size of /dev/shm, through which a DataLoader's processes send their batches on Linux."""
+    with suppress(OSError):
+        if IS_LINUX:
+            return shutil.disk_usage("/dev/shm").total
+    return math.inf
 
 
 def page_cache_capacity_bytes() -> int:
@@ -93,6 +116,10 @@ def count_oom_kills() -> int:
 
 def _free_memory_bytes(*caches: str) -> int:
     """Returns the free memory. ``caches``: the parts of a cgroup's page cache that count as free."""
+    if not IS_LINUX:
+        import psutil  # imported here, because the import is slow
+
+        return int(psutil.virtual_memory().available)
     free = 2**62
     for line in _read_or_empty(_PROC / "meminfo").splitlines():
         if line.startswith("MemAvailable:"):
@@ -135,6 +162,6 @@ def _read_numbers(cgroup: Path, *names: str) -> list[int]:
 
 def _read_or_empty(path: Path) -> str:
     try:
-        return path.read_text()
+        return path.read_text(encoding="utf-8")
     except OSError:
         return ""

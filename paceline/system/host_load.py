@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from paceline.system.host_limits import usable_cores
-from paceline.system.process_stats import measure_activity
+from paceline.system.process_stats import PROC, measure_activity
 
 
 @dataclass(frozen=True)
@@ -28,8 +30,8 @@ class CpuUsage:
     @classmethod
     def measure(cls) -> CpuUsage:
         cpu = psutil.cpu_times()  # skip cpu[8:], the time of virtual machines, since cpu[:2] already includes it
-        idle_s = cpu.idle + cpu.iowait
-        return cls(time.monotonic(), sum(cpu[:8]) - idle_s, idle_s, measure_activity(Path("/proc"), os.getpid()).cpu_s)
+        idle_s = cpu.idle + getattr(cpu, "iowait", 0.0)
+        return cls(time.monotonic(), sum(cpu[:8]) - idle_s, idle_s, measure_activity(PROC, os.getpid()).cpu_s)
 
 
 def idle_cores(before: CpuUsage, after: CpuUsage) -> float:
@@ -48,11 +50,28 @@ def cores_used_by_other_programs(before: CpuUsage, after: CpuUsage) -> float:
     return other_cores if other_cores > 0.1 * usable_cores() and other_cores > idle else 0.0
 
 
+def load_average() -> float:
+    """Returns 0 on Windows, which keeps none."""
+    return float(getattr(os, "getloadavg", lambda: [0.0])()[0])
+
+
 def count_gpus() -> int:
     """Returns the number of GPUs in this machine, capped at the number listed in CUDA_VISIBLE_DEVICES."""
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    count = len(list(Path("/proc/driver/nvidia/gpus").glob("*")))
+    count = _count_nvidia_gpus()
     for node in Path("/sys/class/kfd/kfd/topology/nodes").glob("*/properties"):  # lists AMD GPUs, and also CPUs
         with suppress(OSError):
-            count += re.search(r"^simd_count [1-9]", node.read_text(), re.MULTILINE) is not None
+            count += re.search(r"^simd_count [1-9]", node.read_text(encoding="utf-8"), re.MULTILINE) is not None
     return count if visible is None else min(count, len(list(filter(None, visible.split(",")))))
+
+
+def has_nvidia_driver() -> bool:
+    return Path("/dev/nvidiactl").exists() or (sys.platform == "win32" and _count_nvidia_gpus() > 0)
+
+
+def _count_nvidia_gpus() -> int:
+    if sys.platform == "win32":
+        with suppress(OSError, subprocess.SubprocessError):
+            listing = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, timeout=10, check=True)
+            return sum(line.startswith(b"GPU ") for line in listing.stdout.splitlines())
+    return len(list(Path("/proc/driver/nvidia/gpus").glob("*")))

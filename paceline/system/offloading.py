@@ -40,7 +40,7 @@ class WritableMapping(NamedTuple):
 
 def writable_mappings() -> list[WritableMapping]:
     """Returns this process's writable memory mappings, sorted by address."""
-    maps = Path("/proc/self/maps").read_text(errors="surrogateescape")
+    maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="surrogateescape")
     return [
         WritableMapping(range(int(start, 16), int(stop, 16)), kind == "s", int(offset, 16), file_id)
         for start, stop, kind, offset, file_id in re.findall(r"^(\w+)-(\w+) rw-(.) (\w+) (\S+ \d+)", maps, re.MULTILINE)

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
+from paceline.system.operating_system import IS_LINUX
 from paceline.system.system_calls import libc
 
 _PR_SET_PDEATHSIG = 1
@@ -18,7 +19,9 @@ _ARG_START_FIELD = 45  # index of ``arg_start`` among the fields after the name 
 
 def die_with_parent(parent: int) -> None:
     """Asks the kernel to kill this process when the thread that started it, in process ``parent``, ends. Exits now if
-    the parent has ended already."""
+    the parent has ended already. On other systems, every ``SpawnedProcess`` ends with its parent."""
+    if not IS_LINUX:
+        return
     libc().prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(75)
@@ -32,6 +35,8 @@ def adopt_orphans() -> None:
 def set_process_name(name: str, program: Sequence[str] = ()) -> None:
     """Sets the name that ``top`` shows (its first 15 bytes), and the command line that ``ps`` shows: ``name`` and
     ``program``. Forked processes would otherwise show the name of their parent."""
+    if not IS_LINUX:
+        return
     libc().prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
     with contextlib.suppress(OSError, ValueError, IndexError):
         cmdline = Path("/proc/self/cmdline").read_bytes()

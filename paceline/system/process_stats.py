@@ -1,4 +1,4 @@
-"""Reads from /proc how much a process and its child processes have computed, read and written."""
+"""Reads how much a process and its child processes have computed, read and written: from /proc, or through psutil."""
 
 from __future__ import annotations
 
@@ -9,6 +9,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+
+from paceline.system.operating_system import IS_LINUX
+
+PROC = Path("/proc")
+SYSFS = Path("/sys")
 
 # a process counts as idle below these rates, in CPU cores and in bytes/s
 _MIN_ACTIVE_CORES = 0.02
@@ -44,12 +49,16 @@ class TimeBudget:
     def remaining_s(self) -> float:
         waited_s = 0.0
         with suppress(OSError, IndexError):
-            waited_s = int(self._statistics.read_text().split()[1]) / 1e9
+            waited_s = int(self._statistics.read_text(encoding="utf-8").split()[1]) / 1e9
         return max(self._deadline_s + waited_s - time.monotonic(), 0.0)
 
 
 def process_start_time_ns() -> int:
     """Returns when this process started, on the clock of ``time.time_ns``, rounded up to a clock tick."""
+    if not IS_LINUX:
+        import psutil  # imported here, because the import is slow
+
+        return int(psutil.Process().create_time() * 1e9)
     stat = _read_proc_stat(Path("/proc/self"))
     assert stat is not None
     boot_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
@@ -58,6 +67,8 @@ def process_start_time_ns() -> int:
 
 def process_state(proc: Path, pid: int) -> str:
     """Returns a process's state: R (computes), S or D (sleeps), T (stopped), or "" if it is gone."""
+    if not IS_LINUX:
+        return "S"  # so only its CPU time tells whether it computes
     return (_read_proc_stat(proc / str(pid)) or ("", [""]))[1][0]
 
 
@@ -73,6 +84,8 @@ def descendant_pids(pid: int) -> list[int]:
 
 def measure_activity(proc: Path, pid: int) -> ProcessActivity:
     """Measures the process and its descendants. ``proc``: /proc, or a copy for tests."""
+    if not IS_LINUX:
+        return _measure_with_psutil(pid)
     ticks = 0
     io_bytes = 0
     names = []
@@ -82,6 +95,23 @@ def measure_activity(proc: Path, pid: int) -> ProcessActivity:
             ticks += sum(map(int, stat[1][11:15]))  # CPU time, including that of ended child processes
             io_bytes += _read_io_bytes(directory)
     return ProcessActivity(ticks / os.sysconf("SC_CLK_TCK"), io_bytes, tuple(names[1:]))
+
+
+def _measure_with_psutil(pid: int) -> ProcessActivity:
+    import psutil
+
+    cpu_s = 0.0
+    io_bytes = 0
+    names = []
+    with suppress(psutil.Error, OSError):
+        root = psutil.Process(pid)
+        for process in (root, *root.children(recursive=True)):
+            with suppress(psutil.Error, OSError):  # it has just ended
+                cpu_s += sum(process.cpu_times()[:4])
+                if hasattr(process, "io_counters"):  # not on macOS
+                    io_bytes += sum(process.io_counters()[2:4])
+                names += [process.name()] * (process is not root)
+    return ProcessActivity(cpu_s, io_bytes, tuple(names))
 
 
 def _walk_process_tree(proc: Path, pid: int) -> Iterator[Path]:
@@ -94,14 +124,14 @@ def _walk_process_tree(proc: Path, pid: int) -> Iterator[Path]:
         return
     for thread in threads:
         with suppress(OSError):
-            for child in (tasks / thread / "children").read_text().split():
+            for child in (tasks / thread / "children").read_text(encoding="utf-8").split():
                 yield from _walk_process_tree(proc, int(child))
 
 
 def _read_proc_stat(directory: Path) -> tuple[str, list[str]] | None:
     """Returns the program's name from /proc/PID/stat, and the fields after the name, from the process state on."""
     try:
-        name, _, rest = (directory / "stat").read_text().partition("(")[2].rpartition(")")
+        name, _, rest = (directory / "stat").read_text(encoding="utf-8").partition("(")[2].rpartition(")")
     except OSError:
         return None
     return name, rest.split()
@@ -110,7 +140,7 @@ def _read_proc_stat(directory: Path) -> tuple[str, list[str]] | None:
 def _read_io_bytes(directory: Path) -> int:
     """Returns how many bytes a process has read and written; 0 if /proc hides this, as for other users' processes."""
     try:
-        counters = dict(line.split(": ") for line in (directory / "io").read_text().splitlines())
+        counters = dict(line.split(": ") for line in (directory / "io").read_text(encoding="utf-8").splitlines())
     except OSError:
         return 0
     return sum(int(counters.get(name, 0)) for name in ("rchar", "wchar", "read_bytes"))

@@ -7,9 +7,11 @@ process ends, even if the creator still uses it. A memfd has no name, so a crash
 from __future__ import annotations
 
 import ctypes
+import errno
 import mmap
 import os
 import shutil
+import sys
 import tempfile
 import weakref
 from collections.abc import Iterable, Sequence
@@ -18,7 +20,9 @@ from pathlib import Path
 from typing import TypeAlias
 
 from paceline.errors import HostError
+from paceline.system.file_io import free_disk_bytes, resize_sparse
 from paceline.system.host_limits import page_cache_capacity_bytes
+from paceline.system.operating_system import IS_LINUX
 from paceline.system.system_calls import allocate_file_range, errno_error, libc, memfd_create, seal_size
 
 # Parts of shared memory that hold one area per worker, each as (start, bytes per area, number of areas). A worker's
@@ -61,7 +65,7 @@ def create_on_disk(directory: Path, size_bytes: int) -> int | None:
     of it may stay unused. Returns None unless the file system has room for twice the size."""
     with suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:
         if shutil.disk_usage(directory).free > 2 * size_bytes:
-            file.truncate(round_up_to_page(size_bytes))
+            resize_sparse(file.fileno(), round_up_to_page(size_bytes))
             mmap.mmap(file.fileno(), PAGE_BYTES).close()  # some network and FUSE file systems refuse that
             return os.dup(file.fileno())
     return None
@@ -115,14 +119,18 @@ def _allocate_ranges(fd: int, name: str, ranges: Sequence[tuple[int, int]], tota
     size_bytes = sum(stop - start for start, stop in ranges)
     try:
         if total_bytes:
-            os.ftruncate(fd, total_bytes)
-        for start, stop in ranges:
-            os.posix_fallocate(fd, start, stop - start)
+            resize_sparse(fd, total_bytes)
+        if IS_LINUX:
+            for start, stop in ranges:
+                os.posix_fallocate(fd, start, stop - start)
+        elif size_bytes > free_disk_bytes(tempfile.gettempdir()):
+            raise OSError(errno.ENOSPC, f"{tempfile.gettempdir()} has no room for it")
     except OSError as error:
         raise HostError(
             f"{name} needs {_format_mb(size_bytes)} of shared memory, which could not be reserved: {error.strerror}",
-            why="this container or user has a memory limit",
-            fix="raise the limit, or use fewer workers (--workers) or a smaller model",
+            why="this container or user has a memory limit" if IS_LINUX else "shared memory is a temporary file",
+            fix=("raise the limit" if IS_LINUX else "make room")
+            + ", or use fewer workers (--workers) or a smaller model",
         ) from None
 
 
@@ -131,7 +139,7 @@ def attach(fd: int) -> memoryview:
     duplicate, with which a fork can make it private (``unshare_resources.py``). Raises HostError."""
     size_bytes = os.fstat(fd).st_size
     try:
-        if size_bytes < HUGE_PAGE_BYTES:
+        if not IS_LINUX or size_bytes < HUGE_PAGE_BYTES:
             return memoryview(mmap.mmap(fd, size_bytes))
         memory = map_huge_page_aligned(fd, size_bytes)
         weakref.finalize(memory.obj, os.close, os.dup(fd)).atexit = False
@@ -151,6 +159,8 @@ def map_huge_page_aligned(fd: int, size_bytes: int, offset: int = 0, sharing_fla
     The file is mapped over part of a larger ``mmap`` object, so Python unmaps both when the last view is gone.
     Unmapping in a weakref callback would be too early: destructors that run later may still write to the memory.
     """
+    if not IS_LINUX:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     # Use MAP_SHARED, since MAP_PRIVATE would count towards this process's limit of data memory (ulimit -d).
     reservation = mmap.mmap(
         -1, size_bytes + HUGE_PAGE_BYTES, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | MAP_NORESERVE
@@ -164,10 +174,18 @@ def map_huge_page_aligned(fd: int, size_bytes: int, offset: int = 0, sharing_fla
     return memoryview(reservation)[aligned - start :][:size_bytes]
 
 
+def allocate_lazily(size_bytes: int) -> mmap.mmap:
+    """Returns zeroed memory that is not shared. Pages take memory when they are written."""
+    if sys.platform == "win32":
+        return mmap.mmap(-1, size_bytes)
+    else:
+        return mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+
 def allocate_private(size_bytes: int) -> mmap.mmap:
-    """Returns zeroed memory that is not shared, in huge pages if possible. Pages take memory when they are written."""
-    memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    if size_bytes >= HUGE_PAGE_BYTES:
+    """Like ``allocate_lazily``, but in huge pages if possible."""
+    memory = allocate_lazily(size_bytes)
+    if IS_LINUX and size_bytes >= HUGE_PAGE_BYTES:
         with suppress(OSError):  # this kernel has no huge pages
             memory.madvise(mmap.MADV_HUGEPAGE)
     return memory
@@ -192,6 +210,8 @@ def use_huge_pages(memory: MappedMemory, ranges: Iterable[tuple[int, int]]) -> N
     With small pages, a step that reads several vectors at once spends half its time on address translation. Does
     nothing if the kernel has no huge pages left or does not support this.
     """
+    if not IS_LINUX:
+        return
     start = mapped_address(memory)
     for first, stop in ranges:
         lowest = -(-(start + first) // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES

@@ -10,6 +10,8 @@ import socket
 import struct
 from typing import NamedTuple
 
+from paceline.system.operating_system import IS_LINUX
+
 _TCP_INFO = struct.Struct("=120xQ20xI16xQ16xI")  # tcpi_bytes_acked, tcpi_min_rtt, tcpi_busy_time, tcpi_delivered
 
 
@@ -24,6 +26,8 @@ class TcpCounters(NamedTuple):
 
 def read_tcp_counters(sock: socket.socket) -> TcpCounters | None:
     """Returns None if the socket is closed, or the kernel lacks these fields."""
+    if not IS_LINUX:
+        return None
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         acked_bytes, round_trip_us, busy_us, num_segments = _TCP_INFO.unpack(info)

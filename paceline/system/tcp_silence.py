@@ -11,6 +11,8 @@ import struct
 from collections.abc import Iterator
 from ipaddress import IPv6Address, ip_address
 
+from paceline.system.operating_system import IS_LINUX
+
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
 _DUMP_REQUEST_FLAGS = 0x301
@@ -44,6 +46,8 @@ def find_unresponsive_addresses(silence_s: float) -> set[str]:
 
 def is_connection_unresponsive(sock: socket.socket, silence_s: float) -> bool:
     """Like ``find_unresponsive_addresses`` for one connection, as for a host that shares its address behind NAT."""
+    if not IS_LINUX:
+        return False
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         num_unacked, *ages_ms = _TCP_INFO.unpack_from(info)
@@ -54,6 +58,8 @@ def is_connection_unresponsive(sock: socket.socket, silence_s: float) -> bool:
 
 def _established_connections(family: int) -> Iterator[tuple[str, bytes]]:
     """Yields the peer's address and the ``struct tcp_info`` of each connection in this network namespace."""
+    if not IS_LINUX:
+        return
     request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _TCP_ESTABLISHED)
     header = _MESSAGE_HEADER.pack(_MESSAGE_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST_FLAGS, 0, 0)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as sock:

@@ -73,7 +73,9 @@ def _unshare_mappings() -> None:
     ``Tensor.share_memory_`` or ``multiprocessing.Value``. A mapping that cannot be replaced becomes read-only."""
     fd_by_file = {(_descriptor_path(fd), status.st_ino): fd for fd, status in _stat_open_descriptors().items()}
     remaining_bytes = _MAX_MAPPED_BYTES
-    for mapping in _SHARED_MAPPING_PATTERN.finditer(Path("/proc/self/smaps").read_text(errors="surrogateescape")):
+    for mapping in _SHARED_MAPPING_PATTERN.finditer(
+        Path("/proc/self/smaps").read_text(encoding="utf-8", errors="surrogateescape")
+    ):
         start, stop, offset = (int(text, 16) for text in mapping.group(1, 2, 3))
         inode = int(mapping[4])
         path = mapping[5]

@@ -6,7 +6,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner
+from tests.support.systems.computers import LIKE_MACOS
 
 # The lines that a user adds end in "# added".
 SCRIPT = """
@@ -55,38 +57,6 @@ for name in ("plain", "three"):
 """
 
 # What only Linux has, and paceline must not ask for until processes are to be started.
-WITHOUT_LINUX = """
-import ctypes
-import mmap
-import os
-import select
-import signal
-import socket
-import sys
-
-import numpy.random
-import psutil
-import torch
-
-torch.optim.SGD([torch.zeros(1)])  # imports the rest of torch, which like psutil must know the true platform
-sys.platform = "darwin"
-MISSING = {  # on Windows; macOS lacks some of them
-    os: "memfd_create pidfd_open posix_fallocate posix_fadvise sched_getaffinity eventfd pipe2 fork register_at_fork "
-    "pread pwrite uname getuid geteuid statvfs getloadavg sysconf fdatasync killpg O_PATH O_CLOEXEC O_NONBLOCK "
-    "O_DIRECTORY O_NOFOLLOW",
-    mmap: "MADV_RANDOM MADV_DONTNEED MADV_HUGEPAGE MAP_PRIVATE MAP_SHARED MAP_ANONYMOUS PROT_READ PROT_WRITE",
-    signal: "SIGUSR1 SIGUSR2 SIGHUP SIGKILL SIGALRM SIGCHLD SIGTSTP SIGCONT SIGSTOP SIGPIPE SIGIO pthread_sigmask",
-    socket: "AF_UNIX SO_PEERCRED MSG_CMSG_CLOEXEC MSG_DONTWAIT MSG_NOSIGNAL SCM_RIGHTS TCP_USER_TIMEOUT",
-    select: "poll epoll POLLIN",
-}
-for module, names in MISSING.items():
-    for name in names.split():
-        vars(module).pop(name, None)
-sys.modules.update(fcntl=None, termios=None, resource=None)
-load = ctypes.CDLL.__init__
-ctypes.CDLL.__init__ = lambda library, name, **options: load(library, name or "Linux's C library", **options)
-"""
-
 EMBEDDING = """
 table, ids = paceline.Embedding(4), torch.arange(5000)  # so many that the files grow
 optimizer = torch.optim.SGD(table.parameters(), lr=1.0)
@@ -109,10 +79,6 @@ assert (run.rank, run.num_workers, run.is_main, run.step, str(run.pace)) == (0, 
 assert run.directory == run.directory
 assert (run.directory / "plots").is_dir()
 assert [run.directory] == list(Path("runs").iterdir())
-try:
-    paceline.launch(len)
-except paceline.PacelineError as error:
-    print(error)
 """
 
 
@@ -135,11 +101,9 @@ def test_standalone_script_is_bit_exact_with_plain_pytorch(runner: Runner) -> No
 @pytest.mark.no_fork_server
 @pytest.mark.long
 def test_standalone_needs_no_linux_and_no_run_directory(runner: Runner) -> None:
-    ended = runner.python(
-        str(runner.write("train.py", WITHOUT_LINUX + SCRIPT + LOOKING + EMBEDDING)), "ours.safetensors"
-    )
+    script = runner.write("train.py", "import sys\n" + SCRIPT + LOOKING + EMBEDDING)
+    ended = runner.python(str(script), "ours.safetensors", PYTHONPATH=f"{LIKE_MACOS}:{ROOT}")
     assert ended.code == 0, ended.err
-    assert "several workers need Linux; this is darwin" in ended.out
 
 
 @pytest.mark.long

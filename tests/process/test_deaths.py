@@ -236,6 +236,7 @@ def test_unresponsive_survivors_are_terminated(runner: Runner) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.linux_only
 def test_forkserver_death_ends_run(runner: Runner) -> None:
     ended = runner.run(DYING, "--servers", "1", args=["zygote", ""])
     assert ended.code == 4, ended.err

@@ -251,6 +251,7 @@ resource.setrlimit(resource.RLIMIT_AS, (used + (16 << 20), resource.RLIM_INFINIT
 
 @pytest.mark.slow
 @pytest.mark.no_fork_server
+@pytest.mark.linux_only
 def test_shared_memory_limit_fails_run_with_message(runner: Runner) -> None:
     runner.write("train.py", script().replace("nn.Linear(4, 3)", "nn.Linear(4, 100_000)"))
     ended = runner.python("-c", LIMITED_FILES)

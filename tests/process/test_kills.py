@@ -96,6 +96,7 @@ for epoch in range(14):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("groups", ["gloo", "off"])
+@pytest.mark.linux_only
 def test_deaths_leak_no_threads_or_descriptors_in_survivors(groups: str, runner: Runner) -> None:
     """Each death makes the survivors form new process groups, which have three threads each."""
     runner.write("counting.py", kills.COUNTING_MODULE)

@@ -131,6 +131,7 @@ def test_launch_runs_function_in_every_worker_like_spawn(spawning: CommandResult
 
 
 @pytest.mark.slow
+@pytest.mark.linux_only
 def test_launch_leaves_caller_state_unchanged(spawning: CommandResult) -> None:
     lines = [line for line in spawning.out.splitlines() if line.startswith(("changed", "it failed"))]
     assert lines == ["changed []", "it failed", "changed []"], spawning.err

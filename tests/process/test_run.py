@@ -277,6 +277,7 @@ def ordinary(tmp_path_factory: pytest.TempPathFactory) -> CommandResult:
 
 
 @pytest.mark.slow
+@pytest.mark.linux_only
 def test_ordinary_script_works_and_can_exit_early(ordinary: CommandResult) -> None:
     ended = ordinary
     cores = f"{len(os.sched_getaffinity(0))} cores"  # not one for all workers, as OMP_PROC_BIND would have it
@@ -289,6 +290,7 @@ def test_ordinary_script_works_and_can_exit_early(ordinary: CommandResult) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.linux_only
 def test_barriers_keep_no_files_open(ordinary: CommandResult) -> None:
     """Many systems allow a process 1,024, and a script may have more barriers than that."""
     first, *later = (int((ordinary.directory / f"open-{number}").read_text()) for number in range(3))

@@ -52,6 +52,7 @@ SUBLAYER_OF = {
     for index, layer in enumerate(layers)
     for subdirectory in layer.split()
 }
+LOWER_IMPORTS = {("run_lock.py", "system")}  # file locks differ between systems
 # The public names, the forwarding of old module paths, and the templates of a user's Flower app.
 EXEMPT = ("__init__.py", "__main__.py", "compat/", "extensions/federated/flower/")
 
@@ -116,6 +117,8 @@ def is_allowed(file: str, name: str) -> bool:
     if target not in LAYER_OF:  # the package itself, a public name or compat/
         return directory == "cli" and target != "compat"
     if target != directory:
+        if (file, target) in LOWER_IMPORTS:
+            return True
         if directory in {".", "config", "report"} or (directory, target, subtarget) == ("core", "protocol", "hosts"):
             return False
         return LAYER_OF[target] < LAYER_OF[directory]

@@ -110,6 +110,8 @@ def test_ci_reaches_every_case_and_always_runs_documented_tests(tmp_path: Path) 
         ("tests/unit/report/test_trackers.py", Tier.TRACKERS),  # the file that `make trackers` runs
         ("tests/process/test_pythons.py", Tier.DOWNLOADS),
         ("tests/hosts/test_open_runs.py", Tier.DOWNLOADS),
+        ("tests/systems/test_mixed_runs.py", Tier.DOWNLOADS),
+        ("tests/systems/test_one_computer.py", Tier.DOWNLOADS),
         ("tests/hosts/test_gpt2_memory_limits.py", Tier.DOWNLOADS),
     }
 

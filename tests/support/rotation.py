@@ -39,7 +39,7 @@ MAX_CASES = {Tier.LONG: 30, Tier.LONG_HOSTS: 4}  # in one run of CI; the cases o
 # CI runs one of these. Their number shares no factor with --one-in, or some groups would never be selected.
 TARGETS = ("trackers", "defaults ARGS=--one-in=5", "elsewhere ARGS=--one-in=11")
 _WHOLE_RUNS = ("tests/jobs/", "tests/process/")
-_HOSTS = ("tests/hosts/", "tests/starters/", "tests/thresholds/")
+_HOSTS = ("tests/hosts/", "tests/systems/", "tests/starters/", "tests/thresholds/")
 
 
 def rotation() -> int:

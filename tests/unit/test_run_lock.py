@@ -31,7 +31,7 @@ def test_run_lock_is_exclusive(directory: Path) -> None:
         assert is_locked(directory)
         with pytest.raises(UsageError, match="still running") as caught, lock_run_directory(directory):
             pytest.fail("two train there")
-        assert caught.value.fix == f"kill -INT {os.getpid()}"
+        assert caught.value.fix == f"paceline stop {directory}"
         assert is_locked(directory)
     assert not is_locked(directory)
 

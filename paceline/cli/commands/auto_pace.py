@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import shutil
-import signal
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -44,7 +43,7 @@ from paceline.protocol.hosts.trial_reports import (
 from paceline.protocol.machine_speeds import format_seconds
 from paceline.starters.ssh.first_address import expects_other_hosts
 from paceline.starters.ssh.ssh_hosts import local_names_and_addresses, parse_worker_hosts
-from paceline.system.signals import handle_signals
+from paceline.system.signals import ALARM_SIGNAL, handle_signals, set_alarm
 
 # Trains a job, and passes each of its records to a callback. An exception in the callback ends the run.
 TrialRunner: TypeAlias = Callable[[Job, Callable[[Record], None]], object]
@@ -219,11 +218,11 @@ class _TrialRun:
 
     def measure(self, run_trial: TrialRunner) -> _TrialRun:
         try:
-            with handle_signals([signal.SIGALRM], self._on_wrap_timeout):
+            with handle_signals([ALARM_SIGNAL], self._on_wrap_timeout):
                 try:
                     run_trial(self._job, self._on_record)
                 finally:
-                    signal.alarm(0)
+                    set_alarm(0)
         except Interrupted:
             raise
         except PacelineError as error:
@@ -243,15 +242,15 @@ class _TrialRun:
     def _on_record(self, record: Record) -> None:
         if isinstance(record, Started):
             self._directory = record.directory
-            signal.alarm(self._wrap_timeout_s)
+            set_alarm(self._wrap_timeout_s)
         elif isinstance(record, Notice) and record.kind == FILES_NOTICE_KIND:
             self._log(record.text)  # the real run finds these files in place, and does not name them
-            if signal.alarm(0):  # copying does not count against the time limit
-                signal.alarm(self._wrap_timeout_s)
+            if set_alarm(0):  # copying does not count against the time limit
+                set_alarm(self._wrap_timeout_s)
         elif isinstance(record, Output):
             self.output = (self.output + record.text)[-_MAX_OUTPUT_CHARS:]
         elif isinstance(record, Wrapped):
-            signal.alarm(0)  # the initial weights may take any time to cross a slow link
+            set_alarm(0)  # the initial weights may take any time to cross a slow link
         elif isinstance(record, Metric) and record.step > _MAX_TRIAL_STEPS:
             raise HostError("the script trains without regular calls of optimizer.step()")
         elif isinstance(record, Notice) and record.kind == TRIAL_NOTICE_KIND:

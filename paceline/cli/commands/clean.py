@@ -19,10 +19,12 @@ from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_error, print_table
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.host_parts import NODE_PARTS_DIRECTORY, hosts_with_absent_parts
+from paceline.core.process import machine_directories
 from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError, PacelineError, UsageError, format_names
 from paceline.report.run_directories import UNFINISHED_STATUSES, RunDirectoryContents, list_runs
 from paceline.starters.ssh import leftovers, ssh_hosts
+from paceline.starters.ssh.remote_program import bundle_modules
 from paceline.starters.ssh.ssh_paths import run_over_ssh
 
 T = TypeVar("T")
@@ -168,7 +170,7 @@ def _call_on_host(host: str, call: str, result_type: type[T]) -> T:
     """Calls a function of ``leftovers.py`` on another machine. ``call``: the call as source code. Raises ConfigError,
     HostError."""
     # Login scripts may print text without a final newline before the answer.
-    program = f"{Path(leftovers.__file__).read_text()}\nimport json\nprint('\\n' + json.dumps({call}))\n"
+    program = f"{bundle_modules(machine_directories, leftovers)}import json\nprint('\\n' + json.dumps(module.{call}))\n"
     process = run_over_ssh(host, "python3 -I -X utf8 -", program.encode())
     output = process.stderr.decode(errors="replace")
     if process.returncode == ssh_hosts.SSH_ERROR_EXIT_CODE:

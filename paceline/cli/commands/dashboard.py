@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import shlex
 import signal
 from collections.abc import Sequence
 from contextlib import suppress
@@ -14,6 +13,7 @@ from paceline.errors import HostError, UsageError
 from paceline.report.dashboard_page import DashboardPage
 from paceline.report.dashboard_server import DashboardServer
 from paceline.report.run_directories import find_run
+from paceline.system.shell_words import join_words
 from paceline.system.signals import handle_signals
 
 DEFAULT_PORT = 29780
@@ -49,7 +49,7 @@ def _find_directory(root: Path, query: str | None) -> Path:
     what = f"{query} is not a run's directory"
     why = "it has no run.json"
     if any(Path(query).glob("*/run.json")):
-        raise UsageError(what, why="it contains runs", fix=shlex.join(["paceline", "dashboard", "--run-dir", query]))
+        raise UsageError(what, why="it contains runs", fix=join_words(["paceline", "dashboard", "--run-dir", query]))
     raise UsageError(what, why=why, fix="paceline runs list")
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import shlex
 import shutil
 import sys
 import tempfile
@@ -46,6 +45,7 @@ from paceline.paces import Sync
 from paceline.run.local_launch import launch_locally
 from paceline.system.host_limits import usable_cores
 from paceline.system.host_load import CpuUsage, cores_used_by_other_programs
+from paceline.system.shell_words import quote_word
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 SEPARATE_TABLES = "weather,airport"
@@ -231,7 +231,7 @@ def suggest_next_command(name: str) -> str:
 
 
 def _shell_path(path: Path) -> str:
-    return shlex.quote(formatting.format_path_relative_to_cwd(path))
+    return quote_word(formatting.format_path_relative_to_cwd(path))
 
 
 def samples_within_time_budget(samples_per_s: float, seconds: float, workers: int) -> int:

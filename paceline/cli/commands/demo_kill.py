@@ -3,14 +3,11 @@ once."""
 
 from __future__ import annotations
 
-import os
-import signal
-from contextlib import suppress
-
 from paceline.cli.terminal.console import Console, with_timestamp
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
 from paceline.events import Metric, Notice, Record, Started
+from paceline.system.processes import kill_process
 
 VICTIM_RANK = 1  # the worker to kill; not worker 0, which prints the script's output
 
@@ -57,8 +54,7 @@ class DemoWorkerKiller:
         self.samples_per_s = self._console.progress.steady_samples_per_s
         self._kill_step = metric.step
         self._console.log(with_timestamp(f"killing worker {VICTIM_RANK} (kill -9 {pid}), to show what happens then"))
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+        kill_process(pid)
 
     def recovery_report_lines(self) -> list[str]:
         """Returns the lines to print after the run: how many steps ran without the killed worker, and how many samples

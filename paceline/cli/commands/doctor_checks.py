@@ -31,7 +31,10 @@ from paceline.network.listener import open_listening_socket
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.starters.ssh import ssh_hosts
-from paceline.system import host_limits, segment
+from paceline.system import host_limits, linux_features, segment
+from paceline.system.host_load import has_nvidia_driver, load_average
+from paceline.system.linux_features import LinuxFeature
+from paceline.system.operating_system import COMPILER_FIX
 
 OK = "ok"
 ADVICE = "advice"
@@ -73,6 +76,7 @@ def run_host_checks(
     """Returns the results of all checks of this machine. Takes about two seconds, mostly to import torch."""
     checks: dict[str, Callable[[], tuple[str, str]]] = {
         "versions": _check_versions,
+        "system": lambda: (linux_features.describe_system(), ""),
         "optimizers": _check_compiled_optimizers,
         "cores": _check_cpu_cores_and_load,
         "memory": _check_free_memory,
@@ -104,8 +108,6 @@ def _check_versions() -> tuple[str, str]:
     message = ", ".join(f"{name} {version}" for name, version in versions.items())
     if missing := [name for name, version in versions.items() if version == "missing"]:
         raise HostError(message, fix=f"pip install {' '.join(missing)}")
-    if platform.system() != "Linux":
-        raise HostError(f"{message}, {platform.system()}", fix="use Linux: several workers need it")
     return message, ""
 
 
@@ -122,13 +124,12 @@ def _check_compiled_optimizers() -> tuple[str, str]:
 
     if integers.native is not None and compiled.c_library is not None:
         return "compiled (Adam, SGD, sparse rows)", ""
-    fix = "apt-get install gcc libc6-dev; then, in paceline's source directory: pip install --force-reinstall ."
-    return "not compiled: Adam steps take up to 1.5 times as long, sparse rows several times as long", fix
+    return "not compiled: Adam steps take up to 1.5 times as long, sparse rows several times as long", COMPILER_FIX
 
 
 def _check_cpu_cores_and_load() -> tuple[str, str]:
     num_cores = host_limits.usable_cores()
-    load = os.getloadavg()[0]
+    load = load_average()
     message = f"{num_cores} of {os.cpu_count()} usable, load {load:.1f}"
     return (
         (f"{message}: busy, runs will be slow", "stop other programs; top shows them")
@@ -146,18 +147,16 @@ def _check_free_memory() -> tuple[str, str]:
 def _check_shared_memory() -> tuple[str, str]:
     os.close(segment.create("doctor", 2**20))
     atomic_view(memoryview(bytearray(8)).cast("Q"))  # on ARM, raises HostError if paceline's C code was not compiled
-    with suppress(OSError):
-        files = os.statvfs("/dev/shm")  # a DataLoader's processes send batches through /dev/shm
-        if (size := files.f_blocks * files.f_frsize) < _MIN_DEV_SHM_BYTES:
-            message = f'/dev/shm has only {size / 1e6:.0f} MB: DataLoader(num_workers=...) may fail with "Bus error"'
-            return message, "docker run --shm-size 8g; in Kubernetes an emptyDir of memory"
+    if (size := host_limits.loader_memory_limit_bytes()) < _MIN_DEV_SHM_BYTES:
+        message = f'/dev/shm has only {size / 1e6:.0f} MB: DataLoader(num_workers=...) may fail with "Bus error"'
+        return message, "docker run --shm-size 8g; in Kubernetes an emptyDir of memory"
     return "works", ""
 
 
 def _check_open_file_limit() -> tuple[str, str]:
-    import resource
-
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if (limits := host_limits.read_open_file_limits()) is None:
+        return "no limit", ""
+    soft, hard = limits
     return f"a process may open {soft} files (limit {hard})", "ulimit -n 4096" if soft < 1024 else ""
 
 
@@ -175,18 +174,14 @@ def _check_gpus() -> tuple[str, str]:
         if backend.group_backend == "nccl":
             message += f" with at most {count_with_plural_noun(len(names), 'worker')}, in shared memory with more"
         return f"{', '.join(names)}; --pace sync averages gradients {message}", ""
-    if Path("/dev/nvidiactl").exists():
+    if has_nvidia_driver():
         fix = "install torch with CUDA, or a matching driver; python -m torch.utils.collect_env shows both"
         return f"torch {torch.__version__} does not see this machine's GPU", fix
     return f"none; the CPU has {torch.backends.cpu.get_cpu_capability()}", ""
 
 
 def _check_advertised_address(interface: str | None) -> tuple[str, str]:
-    try:
-        route = advertised_address.default_route_interface(Path("/proc/net/route").read_text())
-    except OSError:
-        route = None
-    advertised = advertised_address.choose_address(advertised_address.list_local_interfaces(), interface, route)
+    advertised = advertised_address.detect_local_address(interface)
     message = f"{advertised.address} on {advertised.interface}"
     if advertised.interface != "lo":
         return message, ""
@@ -226,6 +221,7 @@ def _check_job_key(environment: Mapping[str, str]) -> tuple[str, str]:
 
 def check_ports_of_hosts(hosts: str, port: int, interface: str | None) -> list[CheckResult]:
     """Tests the connections that ``paceline run`` needs. Raises UsageError, ConfigError, HostError."""
+    linux_features.require(LinuxFeature.SSH)
     local_names = ssh_hosts.local_names_and_addresses()
     remote_hosts = [host for host in dict.fromkeys(ssh_hosts.parse_worker_hosts(hosts)) if host not in local_names]
     if not remote_hosts:

@@ -29,6 +29,7 @@ from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.starters.agent.thread_counts import thread_limit, threads_per_worker
 from paceline.starters.ssh.ssh_hosts import hosts_of_worker_processes, local_names_and_addresses
 from paceline.system.host_limits import usable_cores
+from paceline.system.shell_words import join_words
 
 ALWAYS_SHOWN_OPTIONS = ("workers", "pace", "threads")  # options that are shown even if they have their default value
 
@@ -51,7 +52,7 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
         if threads.isdecimal():
             processes += f" with {count_with_plural_noun(int(threads), 'thread')}" + " each" * (job.processes > 1)
         processes += f" and {count_with_plural_noun(job.servers, 'server')}" if job.servers else ""
-        command = shlex.join(["python", str(program.path), *program.args])
+        command = join_words(["python", str(program.path), *program.args])
         verb = "would have Ray start" if job.engine == "ray" else "would start"
         processes += " over SSH" * (job.engine == "ssh")
         screen.print(f"\n{verb} {processes}: {command}", soft_wrap=True)

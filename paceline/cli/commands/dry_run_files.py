@@ -15,6 +15,7 @@ from paceline.core.process.user_traceback import is_user_file
 from paceline.hosts.files import file_planner
 from paceline.protocol.hosts.file_plan import is_hidden_below, is_within, merge_into_directories
 from paceline.starters.ssh.file_sync_manifest import list_source_packages
+from paceline.system.paths import abspath, getcwd, realpath
 
 _MAX_OFFERED_PATHS = 20  # of the project's visible files
 
@@ -29,7 +30,7 @@ def list_copies(job: Job, program: Script) -> dict[str, list[str]]:
     the latter that travel ``with_hidden_files``. The user's own ``packages`` travel with a copy of this Python."""
     snapshot = take_file_snapshot(program)
     plan = file_planner.plan_files(job, snapshot, list_modules(program) if job.engine == "ssh" else ())
-    before_start = {*map(os.path.realpath, file_planner.iter_first_copy(plan))}
+    before_start = {*map(realpath, file_planner.iter_first_copy(plan))}
     implied = {path for path in plan.role_by_path if plan.is_prefetched(path) and not _describe_place(path)}
     when_read = sorted(filter(os.path.exists, plan.listed_paths.keys() - before_start - implied))
     whole = [path for path in when_read if plan.listed_paths[path] and os.path.isdir(path)]
@@ -41,9 +42,9 @@ def _list_packages(job: Job) -> list[str]:
     """Also names each hidden file of a package, and each file to which a link leads out of one."""
     paths = set[str]()
     for package, files in list_source_packages().items():
-        top = os.path.realpath(package)
+        top = realpath(package)
         copied = (file for file in files if is_user_file(file) and not file_planner.is_withheld_by_job(job, file))
-        real_paths = map(os.path.realpath, copied)
+        real_paths = map(realpath, copied)
         paths.update(top if is_within(each, top) and not is_hidden_below(each, top) else each for each in real_paths)
     return sorted(paths, key=lambda path: (not _describe_place(path), path))
 
@@ -60,8 +61,8 @@ def format_copies(copies: Mapping[str, Sequence[str]], job: Job, program: Script
 
 def format_offered_files(copies: Mapping[str, Sequence[str]]) -> Iterator[str]:
     """Shortens the list. A hidden or outside file is always named, by itself or by its directory."""
-    outside = {path for path in copies["before_start"] if not is_within(path, os.getcwd()) and "/." not in path}
-    merged = merge_into_directories(outside, [os.getcwd(), os.path.expanduser("~")])
+    outside = {path for path in copies["before_start"] if not is_within(path, getcwd()) and "/." not in path}
+    merged = merge_into_directories(outside, [getcwd(), abspath(os.path.expanduser("~"))])
     before_start = sorted({*copies["before_start"]} - outside | merged)
     return _format_paths({**copies, "before_start": before_start}, _MAX_OFFERED_PATHS)
 
@@ -79,13 +80,13 @@ def _format_paths(copies: Mapping[str, Sequence[str]], limit: int | None) -> Ite
 
 
 def _describe_place(path: str) -> str:
-    if not is_within(path, os.getcwd()):
+    if not is_within(path, getcwd()):
         return "outside the project"
-    return "hidden" if is_hidden_below(path, os.getcwd()) else ""
+    return "hidden" if is_hidden_below(path, getcwd()) else ""
 
 
 def _format_path(path: str, *, has_hidden_files: bool) -> str:
-    if path == os.getcwd():
+    if path == getcwd():
         return f"  other files of this directory, {'also' if has_hidden_files else 'except'} hidden ones"
     directory = "a directory with its hidden files" if has_hidden_files else "a directory"
     notes = filter(

@@ -95,7 +95,7 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
         sys.stdout.write(text)
     else:
         try:
-            Path(output).write_text(text)
+            Path(output).write_text(text, encoding="utf-8", newline="\n")
         except OSError as error:
             raise UsageError(f"{output} cannot be written: {error.strerror}", options={"output": None}) from None
     return 0

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import sys
 from importlib import metadata
 from importlib.machinery import PathFinder
@@ -20,6 +19,7 @@ from paceline.config.forwarded_variables import format_export_command, parse_var
 from paceline.core.process.missing_files import UNRELATED_ERROR_SEPARATOR, find_missing_path
 from paceline.errors import PacelineError, ScriptError
 from paceline.hosts.files.file_planner import is_withheld_by_job
+from paceline.system.shell_words import join_words, quote_word
 
 _MODULE_PATTERN = re.compile(r"^ModuleNotFoundError: No module named '(\w+)([\w.]*)'", re.MULTILINE)
 _VARIABLE_PATTERN = re.compile(r"""(?:<frozen os>|/os\.py)", line \d+, in __getitem__\n(?: .*\n)*KeyError: '(\w+)'""")
@@ -71,7 +71,7 @@ def _advise_on_module(module: str, why: str, host: str, job: Job) -> _CauseAndFi
     if host and packages:
         # A host that has no Python at this path uses a copy of this one, with all packages.
         python = ["ssh", host, sys.executable] if job.engine == "ssh" else ["python"]
-        command = shlex.join([*python, "-m", "pip", "install", *dict.fromkeys(packages)])
+        command = join_words([*python, "-m", "pip", "install", *dict.fromkeys(packages)])
         return _CauseAndFix(why, command if job.engine == "ssh" else f"on {host}: {command}")
     if host and (spec := PathFinder.find_spec(module, [os.getcwd(), *sys.path])):
         return _advise_on_file(next(iter(spec.submodule_search_locations or [str(spec.origin)])), host, job)
@@ -119,5 +119,5 @@ def _advise_on_file(path: str, host: str, job: Job) -> _CauseAndFix:
 
 def _advise_to_add(option: str, item: str, why: str, job: Job) -> _CauseAndFix:
     return _CauseAndFix(
-        why, f"add {option_to_flag(option)} {shlex.quote(item)}", {option: (*getattr(job, option), item)}
+        why, f"add {option_to_flag(option)} {quote_word(item)}", {option: (*getattr(job, option), item)}
     )

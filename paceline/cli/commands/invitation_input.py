@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import codecs
 import os
-import select
 import sys
-import termios
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from paceline.errors import UsageError
 from paceline.protocol.hosts.invitations import Invitation, contains_invitation, has_invitation_start, parse_invitation
+from paceline.system.terminal_io import hide_input, is_terminal, read_hidden, wait_for_input
 
 _MAX_INPUT_BYTES = 1 << 16
 _PASTE_GAP_S = 1.0  # a terminal does not mark the end of a paste, and over SSH a paste arrives in pieces
@@ -42,7 +41,7 @@ def reject_invitation_as_argument(word: str) -> None:
 
 
 def _read_from(descriptor: int) -> Invitation:
-    return parse_invitation(_decode(_read_paste(descriptor) if os.isatty(descriptor) else _read_stream(descriptor)))
+    return parse_invitation(_decode(_read_paste(descriptor) if is_terminal(descriptor) else _read_stream(descriptor)))
 
 
 def _read_stream(descriptor: int) -> bytes:
@@ -50,7 +49,7 @@ def _read_stream(descriptor: int) -> bytes:
     data = b""
     while len(data) < _MAX_INPUT_BYTES and not _is_complete(data):
         timeout_s = _REST_TIMEOUT_S if has_invitation_start(_decode(data)) else None
-        if not (chunk := _read_chunk(descriptor, timeout_s)):
+        if not (wait_for_input(descriptor, timeout_s) and (chunk := os.read(descriptor, _MAX_INPUT_BYTES))):
             break
         data += chunk
     return data
@@ -60,9 +59,8 @@ def _read_paste(terminal: int) -> bytes:
     """Reads until a line break is followed by a pause, so that no line of a paste is left for the next reader."""
     data = bytearray()
     timeout_s = None
-    with _hide_input(terminal):
-        print("Paste the invitation (it stays hidden): ", end="", file=sys.stderr, flush=True)
-        while chunk := _read_chunk(terminal, timeout_s):
+    with _prompt_hidden(terminal, "Paste the invitation (it stays hidden): "):
+        while wait_for_input(terminal, timeout_s) and (chunk := read_hidden(terminal, _MAX_INPUT_BYTES)):
             for byte in chunk:
                 if byte == _CTRL_D:
                     return bytes(data)
@@ -77,27 +75,14 @@ def _read_paste(terminal: int) -> bytes:
 
 
 @contextmanager
-def _hide_input(terminal: int) -> Iterator[None]:
-    """Turns off echo, and line buffering, which would hold back a last line that has no line break. Discards unread
-    input at the end."""
-    original = termios.tcgetattr(terminal)
-    hidden = termios.tcgetattr(terminal)
-    hidden[3] &= ~(termios.ECHO | termios.ICANON)
-    hidden[6][termios.VMIN] = 1
-    hidden[6][termios.VTIME] = 0
-    termios.tcsetattr(terminal, termios.TCSAFLUSH, hidden)
+def _prompt_hidden(terminal: int, prompt: str) -> Iterator[None]:
     try:
-        yield
+        with hide_input(terminal):
+            print(prompt, end="", file=sys.stderr, flush=True)
+            yield
     finally:
-        with suppress(termios.error, OSError):  # the terminal was closed
-            termios.tcsetattr(terminal, termios.TCSAFLUSH, original)
+        with suppress(OSError):  # the terminal was closed
             print(file=sys.stderr, flush=True)
-
-
-def _read_chunk(descriptor: int, timeout_s: float | None) -> bytes:
-    """Returns b"" after the timeout, and at the end of the input."""
-    is_readable = bool(select.select([descriptor], [], [], timeout_s)[0])
-    return os.read(descriptor, _MAX_INPUT_BYTES) if is_readable else b""
 
 
 def _is_complete(data: bytes) -> bool:

@@ -15,6 +15,8 @@ from paceline.cli.commands.invitation_input import reject_invitation_as_argument
 from paceline.cli.commands.join_invited import join_by_invitation
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.errors import UsageError
+from paceline.system import linux_features
+from paceline.system.linux_features import LinuxFeature
 
 _CONNECT_TIMEOUT_S = 60.0  # how long to try to connect to the other data owner's run
 
@@ -32,6 +34,7 @@ def join_run(arguments: Sequence[str], flags: Flags) -> int:
 def _join_data_owner(arguments: Sequence[str], flags: Flags) -> NoReturn:
     """The script's call of ``run.columns`` trains until the other data owner's run ends, and then this process
     exits."""
+    linux_features.require(LinuxFeature.PARTIES)
     directory = runs_root_directory(flags)
     (address, script, *args) = arguments
     host, _, port = address.rpartition(":")

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-import signal
 import sys
-import termios
 import time
 from contextlib import closing, suppress
 
@@ -19,7 +16,10 @@ from paceline.starters.invitations.join_client import JoinClient, RunUnavailable
 from paceline.starters.invitations.join_messages import RunOffer
 from paceline.starters.invitations.joined_agent import JoinedAgent
 from paceline.starters.invitations.requirements import select_missing
-from paceline.system.signals import handle_signals
+from paceline.system import linux_features
+from paceline.system.shell_words import join_words
+from paceline.system.signals import handle_signals, list_stop_signals
+from paceline.system.terminal_io import discard_input
 
 _RETRY_INTERVAL_S = 2.0
 
@@ -28,6 +28,7 @@ def join_by_invitation(flags: Flags) -> int:
     num_workers = int_option(flags, "workers", 1)
     if not 1 <= num_workers <= MAX_WORKERS:
         raise UsageError(f"--workers is {num_workers}; it must be 1 to {MAX_WORKERS}", options={"workers": 1})
+    linux_features.check_system()
     client = JoinClient(read_invitation(flags.get("invitation")))
     offer = client.get_offer()
     _print_offer(offer, client.address)
@@ -36,9 +37,7 @@ def join_by_invitation(flags: Flags) -> int:
         print("Nothing was run, and the invitation stays valid.")
         return 1
     client.accept_invitation()
-    is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    stop_signals = [signal.SIGINT, signal.SIGTERM, *[signal.SIGHUP] * (not is_under_nohup)]
-    with handle_signals(stop_signals, InterruptCounter().raise_on_new_stop_signal):
+    with handle_signals(list_stop_signals(), InterruptCounter().raise_on_new_stop_signal):
         with suppress(KeyboardInterrupt):
             _train_until_done(client, num_workers)
             client.delete_machine_key()
@@ -66,7 +65,7 @@ def _check_packages(offer: RunOffer) -> None:
     if missing := select_missing(offer.requirement_by_module):
         requirements = " ".join(missing.values()).split()
         unpublished = [module for module, requirement in missing.items() if not requirement]
-        fixes = [shlex.join([sys.executable, "-m", "pip", "install", *requirements])] if requirements else []
+        fixes = [join_words([sys.executable, "-m", "pip", "install", *requirements])] if requirements else []
         fixes += [f"copy {format_names(unpublished)} from {offer.host_name}"] if unpublished else []
         raise ConfigError(
             f"this Python lacks {format_names(missing)}, which the script imports; the invitation stays valid",
@@ -77,7 +76,7 @@ def _check_packages(offer: RunOffer) -> None:
 def _confirm() -> bool:
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise UsageError("nothing was run", why="there is no terminal on which to ask you", options={"yes": True})
-    termios.tcflush(sys.stdin, termios.TCIFLUSH)  # only what is typed after the question may answer it
+    discard_input(sys.stdin.fileno())  # only what is typed after the question may answer it
     with suppress(EOFError):
         return input("Join? [y/N] ").strip().lower() in ("y", "yes")
     return False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -25,6 +24,7 @@ from paceline.starters.invitations.join_client import JoinClient, RunUnavailable
 from paceline.starters.invitations.joined_agent import JoinedAgent
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
 from paceline.starters.transfer_progress import TRANSFER_FILE, read_transfer
+from paceline.system.shell_words import join_words
 
 _POLL_INTERVAL_S = 0.2
 _SESSION_CHECK_INTERVAL_S = 10.0
@@ -179,6 +179,6 @@ def _removal_error(output: str, leader_name: str) -> HostError:
     fix = f"read why on {leader_name}: paceline runs show"
     last_line = output.rpartition("\n")[2]
     if last_line.startswith("ModuleNotFoundError: No module named '"):
-        fix = shlex.join([sys.executable, "-m", "pip", "install", last_line.split("'")[1].partition(".")[0]])
+        fix = join_words([sys.executable, "-m", "pip", "install", last_line.split("'")[1].partition(".")[0]])
     why = f"its last output:\n{output}" if output else ""
     return HostError("this machine cannot train; the run continues without it", why=why, fix=fix)

@@ -111,7 +111,7 @@ def _describe_run(run: RunReference, *, should_stop: bool) -> RunCopy | None:
     has_ended = not is_active and start_ns <= _summary_time_ns(directory)
     is_coordinator = False
     with suppress(OSError):
-        is_coordinator = (agent / COORDINATOR_FILE).read_text() == run.host.name
+        is_coordinator = (agent / COORDINATOR_FILE).read_text(encoding="utf-8") == run.host.name
     summary = contents.summary if has_ended else None
     return RunCopy(
         is_active,

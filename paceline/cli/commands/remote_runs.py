@@ -6,7 +6,6 @@ queries.
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -43,6 +42,8 @@ from paceline.starters.copies.result_files import (
 )
 from paceline.starters.copies.store_records import install_records
 from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts, call_over_ssh, load_run_hosts
+from paceline.system.file_locks import lock_file
+from paceline.system.shell_words import quote_word
 
 _ANSWER_TIMEOUT_S = 15.0
 _TRANSFER_TIMEOUT_S = 60.0  # time limit for each message of a transfer
@@ -76,7 +77,7 @@ class KnownRunState:
         """Returns the error to raise when a command needs the run's results, but they may be on another machine."""
         name = self.run.name
         if self.host is not None and self.is_running_remotely:
-            fix = f"paceline stop {shlex.quote(format_path_relative_to_cwd(self.run.directory))}"
+            fix = f"paceline stop {quote_word(format_path_relative_to_cwd(self.run.directory))}"
             return UsageError(f"run {name!r} is still running", why=f"it continues on {self.host.name}", fix=fix)
         assert self.error is not None
         what = f"the results of run {name!r} are not all on this machine"
@@ -204,13 +205,13 @@ def fetch_results(
     """
     if (hosts := hosts_to_ask(run)) is None:
         return _local_state(run)
-    import fcntl  # imported late, since Windows does not have it
-
     log(f"asking {format_names(host.name for host in hosts.others)} about run {run.name} ...")
     with ExitStack() as exit_stack:
         with suppress(OSError):  # the file system may not support locks
-            lock = exit_stack.enter_context((agent_directory(run.directory, 0) / _FETCH_LOCK_FILE).open("a"))
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            lock = exit_stack.enter_context(
+                (agent_directory(run.directory, 0) / _FETCH_LOCK_FILE).open("a", encoding="utf-8")
+            )
+            lock_file(lock.fileno())
         run = read_run_directory(run.directory)
         if hosts_to_ask(run) is None:  # another command has fetched the results meanwhile
             return _local_state(run)
@@ -228,7 +229,7 @@ def _store_results(state: KnownRunState, hosts: RunHosts, log: Callable[[str], N
         if state.host is not None and state.copy is not None:
             _download(directory, hosts, state.host, state.copy, log)
             if state.copy.is_coordinator:
-                (agent_directory(directory, 0) / COORDINATOR_FILE).write_text(state.host.name)
+                (agent_directory(directory, 0) / COORDINATOR_FILE).write_text(state.host.name, encoding="utf-8")
         if state.error is None:
             msgspec.structs.replace(hosts, others=()).save(directory)
             (agent_directory(directory, 0) / AGENT_CONFIG_FILE).unlink(missing_ok=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -62,6 +61,7 @@ from paceline.starters.copies.saved_runs import latest_saved_run, run_matches_sc
 from paceline.starters.copies.store_download import fetch_run
 from paceline.starters.ssh.part_fetching import fetch_parts_for_resume
 from paceline.store_address import check_store_address, is_address
+from paceline.system.shell_words import join_words, quote_word
 
 RESUME_ENV_VAR = "PACELINE_RESUME"
 RESUME_LAST = "last"
@@ -243,7 +243,7 @@ def file_change_warnings(checkpoint: LoadedCheckpoint, current: FileSnapshot) ->
     kinds = {"edited": changes.edited, "new": changes.added, "removed": changes.removed}
     parts = [f"{format_names(names, max_names=8)} ({kind})" for kind, names in kinds.items() if names]
     if saved.args != current.args:
-        old, new = (shlex.join(args) or "none" for args in (saved.args, current.args))
+        old, new = (join_words(args) or "none" for args in (saved.args, current.args))
         parts.append(f"the arguments (were: {old}; now: {new})")
     if not parts:  # else a file may be new only because the script now names it
         mark_output_files(saved, current, checkpoint_run_directory(checkpoint))
@@ -261,7 +261,7 @@ def _load_checkpoint(run_files: RunDirectoryContents) -> LoadedCheckpoint:
         raise UsageError(
             f"run {run_files.name!r} is still running",
             why=why,
-            fix=f"paceline stop {shlex.quote(str(run_files.directory))}",
+            fix=f"paceline stop {quote_word(str(run_files.directory))}",
         )
     checkpoints = CheckpointStore(run_files.directory)
     if not checkpoints.list_checkpoint_paths():
@@ -288,21 +288,21 @@ def _no_checkpoint_to_resume_error(run_files: RunDirectoryContents) -> PacelineE
         why = "the run ended before the first checkpoint was saved, after a minute of training"
         if run_files.read_setting("checkpoint_every") is not None:
             why = "the run ended before a checkpoint was saved: see --checkpoint-every"
-        fix = f"start a new run: {shlex.join(['paceline', 'run', '--config', path])}"
+        fix = f"start a new run: {join_words(['paceline', 'run', '--config', path])}"
         if other_run is not None:
-            fix += f"; or continue an older one: paceline resume {shlex.quote(str(other_run.directory))}"
+            fix += f"; or continue an older one: paceline resume {quote_word(str(other_run.directory))}"
         return ConfigError(f"there is no checkpoint in {run_files.directory}", why=why, fix=fix)
     what = f"run {run_files.name!r} is done and has no checkpoint to continue from"
     if other_run is not None:
         return UsageError(
-            what, why=f"run {other_run.name!r} has one", fix=f"paceline resume {shlex.quote(str(other_run.directory))}"
+            what, why=f"run {other_run.name!r} has one", fix=f"paceline resume {quote_word(str(other_run.directory))}"
         )
     why = "the checkpoints of a run that is done are deleted, unless --keep-checkpoints or --checkpoint-every is given"
     option = ["--keep-checkpoints", "1"]
     if run_files.num_steps and run_files.summary is not None and run_files.summary.seconds < FIRST_SAVE_DELAY_S:
         why = "it was over before a checkpoint was due"
         option = ["--checkpoint-every", str(run_files.num_steps)]
-    return UsageError(what, why=why, fix=shlex.join(["paceline", "run", *option, "--config", path]))
+    return UsageError(what, why=why, fix=join_words(["paceline", "run", *option, "--config", path]))
 
 
 def check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> None:
@@ -333,11 +333,11 @@ def check_working_directory(run_files: RunDirectoryContents, script: str | None,
         return
     for directory in run_files.directory.resolve().parents[1:]:
         if (directory / script).exists():
-            command = shlex.join(["paceline", *command_words, str(run_files.directory.resolve())])
+            command = join_words(["paceline", *command_words, str(run_files.directory.resolve())])
             raise UsageError(
                 f"script {script!r} of run {run_files.name!r} is not in this directory",
                 why=f"the run was started in {directory}",
-                fix=f"cd {shlex.quote(str(directory))} && {command}",
+                fix=f"cd {quote_word(str(directory))} && {command}",
             )
 
 

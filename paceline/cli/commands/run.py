@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import signal
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -55,8 +54,10 @@ from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.store_uploader import copy_run_to_store
+from paceline.system import linux_features
 from paceline.system.host_limits import usable_cores
-from paceline.system.signals import handle_signals
+from paceline.system.shell_words import join_words
+from paceline.system.signals import ALARM_SIGNAL, handle_signals, set_alarm
 
 if TYPE_CHECKING:
     from paceline.starters.ssh.ssh import SshClusterRunner
@@ -99,13 +100,13 @@ def run_timed_speed_trial(
         elif isinstance(record, Wrapped):
             progress.num_parameters += record.parameters
 
-    with suppress(_TimeLimitError), handle_signals([signal.SIGALRM], on_alarm):
-        signal.setitimer(signal.ITIMER_REAL, BENCHMARK_TIMEOUT_S)
+    with suppress(_TimeLimitError), handle_signals([ALARM_SIGNAL], on_alarm):
+        set_alarm(BENCHMARK_TIMEOUT_S)
         os.environ[BATCH_FACTOR_ENV_VAR] = str(batch_factor)
         try:
             engine(job, program, watch=watch, argv=sys.argv)
         finally:
-            signal.setitimer(signal.ITIMER_REAL, 0)
+            set_alarm(0)
             del os.environ[BATCH_FACTOR_ENV_VAR]
     return progress
 
@@ -131,6 +132,7 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
     job = keep_choosing(settings.to_job(program.name), settings)
     _reject_flags_unused_by_engine(job, program, settings)
+    linux_features.check_job(job)
     set_assigned_variables(job)
     if show.dry_run:
         return dry_run(job, program, settings, show)
@@ -188,7 +190,7 @@ def torchrun_command(job: Job, program: Script) -> str:
     words = [word.replace("$", "$$") for word in (str(program.path), *program.args)]  # torchrun turns $$ into $
     if job.is_ddp_script:
         words = ["-m", "--", "paceline.cli.torchrun_rank", *words]
-    return shlex.join(["torchrun", "--nproc-per-node", str(job.processes), *words])
+    return join_words(["torchrun", "--nproc-per-node", str(job.processes), *words])
 
 
 def train_via_ray_or_ssh(
@@ -288,7 +290,7 @@ def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptio
 
 def create_console(job: Job, show: OutputFlags) -> Console:
     screen = create_screen(is_stderr=show.json)
-    is_static = bool(os.environ.get("CI")) or screen.is_dumb_terminal
+    is_static = bool(os.environ.get("CI")) or screen.is_dumb_terminal or screen.legacy_windows
     return Console(job, screen, sys.stdout, live=screen.file.isatty() and not is_static, quiet=show.quiet)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,6 +24,7 @@ from paceline.protocol.machine_speeds import describe_link, format_seconds
 from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs
 from paceline.starters.ssh.part_fetching import explain_parts_on_invited_hosts, fetch_parts
 from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
+from paceline.system.shell_words import join_words, quote_word
 
 STATUS_STYLES = {"done": "green", "failed": "red", "interrupted": "yellow", "lost": "red", "unreadable": "red"}
 _EARLY_END_PHRASES = {"failed": "has failed", "interrupted": "was interrupted", "lost": "was lost"}
@@ -126,7 +126,7 @@ def describe_state_on_hosts(directory: Path, engine: str) -> str:
 def run_name_for_command_line(directory: Path) -> str:
     """Returns how to refer to a run on the command line: by its name if it is in the default directory, else by its
     path."""
-    return shlex.quote(
+    return quote_word(
         directory.name if directory.parent == Job.run_dir else formatting.format_path_relative_to_cwd(directory)
     )
 
@@ -158,7 +158,7 @@ def not_running_error(state: KnownRunState, resume_options: Sequence[str] = ()) 
     if state.status == "done":
         return UsageError(f"run {run.name!r} has finished", fix=show)
     resume = _resume_command_if_unfinished(run)
-    fix = f"{resume} {shlex.join(resume_options)}".rstrip() if resume.startswith("paceline") else show
+    fix = f"{resume} {join_words(resume_options)}".rstrip() if resume.startswith("paceline") else show
     return UsageError(f"run {run.name!r} is not running", why=f"its status is {state.status}", fix=fix)
 
 
@@ -254,7 +254,7 @@ def _format_batches_per_step(run: RunDirectoryContents) -> str:
 def _format_command(argv: list[str]) -> str:
     """Returns the command that started the run, such as ``paceline run train.py``."""
     program = Path(argv[0]).name if argv else "-"
-    return shlex.join(["paceline" if program == "__main__.py" else program, *argv[1:]])
+    return join_words(["paceline" if program == "__main__.py" else program, *argv[1:]])
 
 
 def _format_script_if_not_in_argv(run: RunDirectoryContents, argv: list[str]) -> str:
@@ -263,7 +263,7 @@ def _format_script_if_not_in_argv(run: RunDirectoryContents, argv: list[str]) ->
     args = run.read_setting("args")
     if not isinstance(script, str) or Path(script) in map(Path, argv):
         return ""
-    return shlex.join([script, *(args if isinstance(args, tuple) else ())])
+    return join_words([script, *(args if isinstance(args, tuple) else ())])
 
 
 def _format_time_breakdown(directory: Path) -> str:

@@ -34,6 +34,7 @@ from paceline.config import DEPRECATED_OPTION, OPTION_NAMES, OPTIONS
 from paceline.config.name_suggestions import LAUNCHER_FLAG_ALIASES
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.errors import UsageError
+from paceline.system.shell_words import join_words
 
 OPTION_ALIASES = LAUNCHER_FLAG_ALIASES | {"--module": MODULE_FLAG, "-q": "--quiet"}
 FORMER_FLAGS = {"--" + field.replace("_", "-"): option_to_flag(field) for field in OPTION_NAMES}
@@ -190,7 +191,7 @@ def command_with_options(tokens: Sequence[str], options: Mapping[str, object]) -
         *rest,
     ]
     is_unambiguous = split_script_args([*launcher_args, *script]) == (launcher_args, script)
-    return shlex.join(["paceline", *launcher_args, *([] if is_unambiguous else ["--"]), *script])
+    return join_words(["paceline", *launcher_args, *([] if is_unambiguous else ["--"]), *script])
 
 
 def option_to_argv_words(option: str, value: object) -> list[str]:
@@ -211,7 +212,7 @@ def command_with_word_replaced(tokens: Sequence[str], word: str, replacement: st
         if token == word or name.replace("_", "-") == word.replace("_", "-"):
             line[index] = replacement if token == word else replacement + equals + value
             break
-    return shlex.join(["paceline", *line])
+    return join_words(["paceline", *line])
 
 
 def closest_match(text: str, candidates: Iterable[str]) -> str:
@@ -304,7 +305,7 @@ def _move_flags_after_script(tokens: Sequence[str], known_flags: Collection[str]
         words += group
     args_start = script_index + (2 if tokens[script_index] == MODULE_FLAG else 1)
     line = [*command, *launcher_args, *tokens[script_index:args_start], *moved, *tokens[args_start:]]
-    return Script(Path(tokens[script_index]), tuple(tokens[script_index + 1 :])), shlex.join(["paceline", *line])
+    return Script(Path(tokens[script_index]), tuple(tokens[script_index + 1 :])), join_words(["paceline", *line])
 
 
 def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> UsageError:
@@ -315,20 +316,20 @@ def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> Usag
     if group:
         suggestion = closest_match(word, commands)
         if not suggestion and group == "runs":
-            return UsageError(what, why=why, fix=shlex.join(["paceline", "runs", "show", word]))
+            return UsageError(what, why=why, fix=join_words(["paceline", "runs", "show", word]))
         return UsageError(
             what,
             why=why,
             fix=command_with_word_replaced(tokens, word, suggestion) if suggestion else f"paceline {group} --help",
         )
-    run = shlex.join(["paceline", "run", *tokens])
+    run = join_words(["paceline", "run", *tokens])
     if word.endswith(".py"):
         return UsageError(f"{word!r} is a script, not a command", why=why, fix=run)
     has_script = any(token.endswith(".py") or token == "-m" for token in tokens)
     if word.startswith("-"):
         if command := next((token for token in tokens if token in commands), ""):
             index = tokens.index(command)
-            fix = shlex.join(["paceline", command, *tokens[:index], *tokens[index + 1 :]])
+            fix = join_words(["paceline", command, *tokens[:index], *tokens[index + 1 :]])
             return UsageError(f"option {word!r} must follow the command", fix=fix)
         if has_script or word.partition("=")[0] in map(option_to_flag, OPTION_FIELDS):
             return UsageError(f"option {word!r} needs a command", why=why, fix=run)
@@ -339,5 +340,5 @@ def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> Usag
         suggestion = "run" if has_script or (suggestion and len(tokens) > 1) else ""
     if suggestion:
         rest = tokens[2:] if tokens[1:2] == ["launch"] else tokens[1:]  # skips "launch" in `accelerate launch`
-        return UsageError(what, why=why, fix=shlex.join(["paceline", suggestion, *rest]))
+        return UsageError(what, why=why, fix=join_words(["paceline", suggestion, *rest]))
     return UsageError(what, why=why, fix="paceline --help")

@@ -6,13 +6,13 @@ options of paceline, such as ``--nproc-per-node``, are in ``command_line.OPTION_
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from paceline.errors import UsageError
 from paceline.system.host_limits import usable_cores
 from paceline.system.host_load import count_gpus
+from paceline.system.shell_words import join_words
 
 _TORCHRUN = ("torchrun",)
 _ACCELERATE = ("accelerate launch",)
@@ -149,7 +149,7 @@ def _refused_flag_error(label: str, launcher: str, groups: Sequence[list[str]], 
     return UsageError(
         f"{label} is an option of {launcher} that paceline does not support",
         why="paceline starts and configures the script's processes itself",
-        fix=shlex.join([*words, *script]),
+        fix=join_words([*words, *script]),
     )
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import difflib
 import os
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +29,7 @@ from paceline.config.value_types import INTEGER, SWITCH, TEXT
 from paceline.errors import UsageError, format_warning
 from paceline.starters.ssh.ssh_hosts import count_workers_on_hosts
 from paceline.store_address import parse_run_dir
+from paceline.system.shell_words import quote_word
 
 # Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
 # description of the group itself.
@@ -232,7 +232,7 @@ def unknown_env_var_warnings(environment: Mapping[str, str]) -> list[str]:
     for name in sorted(environment):
         if name.startswith(env_var_name("")) and name not in known_names:
             matches = difflib.get_close_matches(name, known_names, n=1, cutoff=0.8)
-            fix = f"export {matches[0]}={shlex.quote(environment[name])}" if matches else f"unset {name}"
+            fix = f"export {matches[0]}={quote_word(environment[name])}" if matches else f"unset {name}"
             warnings.append(format_warning(f"paceline does not know the variable {name}", fix=fix))
     return warnings
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import sys
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -30,6 +29,7 @@ from paceline.cli.parsing.script_kind import detect_script_kind, find_option_nee
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import PacelineError, ScriptError, UsageError, format_warning
+from paceline.system.shell_words import join_words
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 _EXTRA_BY_PACKAGE = {  # package that an example needs -> the extra of paceline that installs it
@@ -101,7 +101,7 @@ def _script_not_found_error(program: Script) -> UsageError:
         why = f"it is neither in {cwd} nor on Python's path"
         suggestion = closest_match(name, [file.stem for file in cwd.glob("*.py")])
         if name.endswith(".py"):
-            return UsageError(f"{name!r} is a file, not a module", fix=shlex.join(["paceline", "run", *program.args]))
+            return UsageError(f"{name!r} is a file, not a module", fix=join_words(["paceline", "run", *program.args]))
         return UsageError(f"module {name!r} does not exist", why=why, meant=(name, suggestion) if suggestion else None)
     if path.is_dir():
         files = sorted(file.name for file in path.glob("*.py"))
@@ -110,12 +110,12 @@ def _script_not_found_error(program: Script) -> UsageError:
     what = f"script {str(path)!r} does not exist"
     directory = path.parent.absolute()
     if path.name.startswith("python"):
-        return UsageError(what, fix=shlex.join(["paceline", "run", *program.args]))
+        return UsageError(what, fix=join_words(["paceline", "run", *program.args]))
     if "--hosts" in sys.argv and (scripts := [word for word in program.args if word.endswith(".py")]):
         hosts = sys.argv.index("--hosts") + 1
         script = sys.argv.index(scripts[0])
         words = [*sys.argv[1:hosts], ",".join(sys.argv[hosts:script]), *sys.argv[script:]]
-        return UsageError(what, why="a comma separates machines", fix=shlex.join(["paceline", *words]))
+        return UsageError(what, why="a comma separates machines", fix=join_words(["paceline", *words]))
     if path.parent == Path("examples") and (example := find_bundled_example(path.name)):
         return UsageError(what, why=f"paceline's examples are in {example.parent}", meant=(str(path), str(example)))
     placeholder = f"path/to/{path.name}"
@@ -150,7 +150,7 @@ def add_error_hints(error: PacelineError, program: Script) -> PacelineError:
     if "attempted relative import with no known parent package" in error.what:
         module = ".".join(program.path.with_suffix("").parts) if not program.path.is_absolute() else "PACKAGE.MODULE"
         error.why = "the script is a module of a package, and was started as a file"
-        error.fix = shlex.join(["paceline", "run", "-m", module, *program.args])
+        error.fix = join_words(["paceline", "run", "-m", module, *program.args])
     elif error.exit_code == UsageError.exit_code and (
         name := _find_paceline_flag(program, possible_option_names(program))
     ):
@@ -197,4 +197,4 @@ def _move_flag_before_script(program: Script, name: str) -> str:
     groups = list(group_flags_with_values(program.args))
     moved = next(group for group in groups if group[0].partition("=")[0] == name)
     rest = [word for group in groups if group is not moved for word in group]
-    return shlex.join(["paceline", *launcher_args, *moved, str(program.path), *rest])
+    return join_words(["paceline", *launcher_args, *moved, str(program.path), *rest])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 import sys
 from collections.abc import Collection, Mapping
 from dataclasses import fields
@@ -16,6 +15,7 @@ from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.script_source import find_imported_names
 from paceline.errors import UsageError, format_warning
+from paceline.system.shell_words import join_words
 
 _LIGHTNING_PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 # Rows of (kind of script, package, names in the package that indicate this kind). The first matching row decides.
@@ -68,7 +68,7 @@ def library_warnings(job: Job, program: Script) -> list[str]:
     loops = {*_matching_kinds([name for name in names if name.endswith("Trainer")])} & {"trainer", "lightning"}
     if loops and "wrap" in kinds and not job.is_ddp_script:
         library = "Lightning" if "lightning" in loops else "the Trainer"
-        command = shlex.join(["paceline", "run", str(program.path), *program.args])
+        command = join_words(["paceline", "run", str(program.path), *program.args])
         warnings.append(
             format_warning(
                 f"{program.name} uses both paceline's API and {library}",
@@ -95,7 +95,7 @@ def refuse_ddp_script(job: Job, program: Script, command: str, why: str, fix_com
         raise UsageError(
             f"{command} does not work with this {DDP_SCRIPT_LABELS[job.script_kind]}",
             why=why,
-            fix=f"{fix_command} {shlex.join([str(program.path), *program.args])}",
+            fix=f"{fix_command} {join_words([str(program.path), *program.args])}",
         )
 
 

@@ -8,6 +8,7 @@ it may be due to other programs' load.
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -83,7 +84,7 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
     cache_key = [
         str(find_script_file(program)),
         *program.args,
-        os.uname().nodename,
+        socket.gethostname(),
         describe_cores_and_gpus(),
         *key_options,
     ]

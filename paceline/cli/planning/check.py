@@ -26,6 +26,8 @@ from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.errors import Interrupted, ScriptError, UsageError
 from paceline.protocol.restart_check import Trial, TrialResult, Verdict, compare_trials
+from paceline.system import linux_features
+from paceline.system.linux_features import LinuxFeature
 
 TRAINING_S = 4.0  # seconds that each trial trains, unless --steps is given
 _MIN_STEPS = 3  # one step before the fault, one with the fault, and one to compare
@@ -33,6 +35,7 @@ _MIN_STEPS = 3  # one step before the fault, one with the fault, and one to comp
 
 def run_check(arguments: Sequence[str], flags: Flags) -> int:
     """Runs ``paceline check``. Returns 0 if all trials agree, else 1."""
+    linux_features.require(LinuxFeature.CHECK)
     return run_with_corrected_options(partial(_run_trials, arguments), flags)
 
 

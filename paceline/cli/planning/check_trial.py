@@ -31,7 +31,7 @@ from paceline.protocol.restart_check import (
     Trial,
     TrialResult,
 )
-from paceline.system.file_clock import read_file_clock_ns
+from paceline.system.file_clock import change_time_ns, read_file_clock_ns
 from paceline.system.spawn import python_call_command
 
 _CONFIG_FILE = "config.toml"
@@ -102,7 +102,7 @@ def _hash_files_written_since(start_ns: int) -> dict[str, tuple[str, int]]:
         directories[:] = sorted(name for name in directories if not name.startswith((".", "__pycache__")))
         for path in (Path(parent, name) for name in sorted(names)):
             with suppress(OSError):
-                if path.is_file() and path.stat().st_ctime_ns >= start_ns:
+                if path.is_file() and change_time_ns(path.stat()) >= start_ns:
                     hashes[os.fsencode(path).decode(errors="replace")] = _hash_file(path), path.stat().st_size
     return hashes
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -39,6 +38,7 @@ from paceline.report.run_directories import RunDirectoryContents, find_run, read
 from paceline.run.local_launch import launch_locally
 from paceline.system.host_limits import usable_cores
 from paceline.system.host_load import CpuUsage, cores_used_by_other_programs
+from paceline.system.shell_words import join_words
 from paceline.system.signals import handle_signals
 
 DEFAULT_PACES = "sync,async,local:16"
@@ -71,7 +71,7 @@ def _train_and_compare(arguments: Sequence[str], flags: Flags, engine: TrainingE
         if failure is not None:
             print_error(failure, sys.stderr, sys.argv[1:])
         if stopped_directory is not None and read_run_directory(stopped_directory).num_steps:
-            names = shlex.join(map(formatting.format_path_relative_to_cwd, (*finished_runs, stopped_directory)))
+            names = join_words(map(formatting.format_path_relative_to_cwd, (*finished_runs, stopped_directory)))
             hint = f"The last run is left out. To include it:\n  paceline runs compare {names}"
             create_screen(is_stderr=True).print(hint, soft_wrap=True)
     return failure.exit_code if failure is not None else 0

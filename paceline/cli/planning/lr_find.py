@@ -22,6 +22,8 @@ from paceline.errors import Diverged, PacelineError, UsageError
 from paceline.events import Epoch, Metric, Record
 from paceline.report.plots import plot_lr_sweep
 from paceline.run.local_launch import launch_locally
+from paceline.system import linux_features
+from paceline.system.linux_features import LinuxFeature
 
 DEFAULT_SWEEP_STEPS = 150
 _SMOOTHING_RADIUS = 0.04  # radius of the moving average that smooths the losses, as a fraction of all steps
@@ -34,6 +36,7 @@ class _SweepFinishedError(Exception):
 
 
 def run_lr_find(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
+    linux_features.require(LinuxFeature.LR_FIND)
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags, needs_wrap=True)
     job = settings.to_job(program.name)

@@ -41,8 +41,10 @@ from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.errors import UsageError
 from paceline.run.local_launch import launch_locally
+from paceline.system import linux_features
 from paceline.system.host_limits import available_memory_bytes, usable_cores
 from paceline.system.host_load import count_gpus
+from paceline.system.linux_features import LinuxFeature
 
 UNKNOWN_SPEED_TEXT = "unknown, other programs use the cores"
 
@@ -57,6 +59,7 @@ class PlanResult(NamedTuple):
 
 
 def run_plan(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
+    linux_features.require(LinuxFeature.PLAN)
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags, needs_wrap=True)
     job = settings.to_job(program.name)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ from paceline.errors import PacelineError, UsageError
 from paceline.paces import Pace, Quorum, parse_pace
 from paceline.report.metric_series import read_metric_series
 from paceline.report.run_directories import RunDirectoryContents
+from paceline.system.shell_words import join_words
 
 MAX_STEPS = 2000
 MIN_STEPS = 20
@@ -96,7 +96,7 @@ def suggested_measurement_command(settings: Mapping[str, object]) -> str:
     script = settings.get("script") or "train.py"
     args = settings.get("args")
     words = [str(script), *(map(str, args) if isinstance(args, tuple) else ())]
-    return shlex.join(["paceline", "compare", "--pace", "sync", "--workers", "1,2,4", "--threads", "1", *words])
+    return join_words(["paceline", "compare", "--pace", "sync", "--workers", "1,2,4", "--threads", "1", *words])
 
 
 def _read_measured_run(run: RunDirectoryContents, settings: Mapping[str, object], fix: str) -> MeasuredRun:

@@ -24,7 +24,7 @@ import paceline
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen as new_screen
-from paceline.cli.terminal.panel import Panel, is_background_job
+from paceline.cli.terminal.panel import Panel
 from paceline.cli.terminal.worker_table import format_bar, format_bottleneck, format_machine_table, format_worker_table
 from paceline.config import Job
 from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
@@ -46,6 +46,8 @@ from paceline.events import (
 )
 from paceline.protocol.run_progress import ProgressLineData, RunProgress
 from paceline.report.old_notices import has_subkind
+from paceline.system.operating_system import CAN_FORK
+from paceline.system.terminal_io import is_background_job
 
 REDRAW_INTERVAL_S = 0.1
 PLAIN_LINE_INTERVAL_S = 10.0
@@ -182,7 +184,8 @@ class Console:
             case Notice():
                 self.has_lost_process |= record.kind in ("died", "move")
                 self.is_script_unwrapped |= has_subkind(record, "unwrapped")
-                if not record.is_detail:
+                is_unavailable_check = not CAN_FORK and has_subkind(record, "not_compared")
+                if is_unavailable_check or not record.is_detail:
                     self._print_notice(record)
             case Summary():
                 self.summary = record

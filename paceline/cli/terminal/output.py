@@ -17,6 +17,7 @@ from paceline.cli.terminal.terminal_text import escape_control_chars, wrap_text
 from paceline.config import Job
 from paceline.errors import Interrupted, PacelineError, ScriptError
 from paceline.events import Summary
+from paceline.system.shell_words import quote_word
 
 
 class SanitizingRichConsole(Console):
@@ -133,7 +134,7 @@ def print_error(error: PacelineError, stderr: TextIO, tokens: Sequence[str] = ()
     elif error.options:
         values = {name: int(value) if value is True else value for name, value in error.options.items()}
         values |= {name: shlex.join(value) for name, value in values.items() if isinstance(value, tuple)}
-        error.fix = " ".join(f"{env_var_name(name)}={shlex.quote(str(value))}" for name, value in values.items())
+        error.fix = " ".join(f"{env_var_name(name)}={quote_word(str(value))}" for name, value in values.items())
     SanitizingRichConsole(stderr).print(
         str(error) if isinstance(error, Interrupted) else f"error: {error}", soft_wrap=True
     )

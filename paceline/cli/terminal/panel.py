@@ -6,9 +6,7 @@ wrong once the terminal has rewrapped the rows for a narrower window, or has ech
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
-from typing import IO
 
 from rich.console import Console as Screen
 from rich.text import Text
@@ -57,11 +55,3 @@ class Panel:
     def _write(self, text: str) -> None:
         self._screen.file.write(text)
         self._screen.file.flush()
-
-
-def is_background_job(terminal: IO[str]) -> bool:
-    """True if another program, such as the shell after ``bg``, owns the terminal."""
-    try:
-        return os.tcgetpgrp(terminal.fileno()) != os.getpgrp()
-    except OSError:  # ``terminal`` is not this process's controlling terminal
-        return False

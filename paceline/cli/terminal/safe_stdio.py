@@ -8,6 +8,7 @@ import os
 import sys
 
 from paceline.core.patches import patch_list
+from paceline.system.file_io import open_file
 
 # Write errors after a pipe's reader exits (`| head`) or the terminal closes.
 _CLOSED_STREAM_ERRNOS = (errno.EPIPE, errno.EIO)
@@ -30,7 +31,7 @@ class ErrorTolerantStream(io.TextIOWrapper):
             self._redirect_to_devnull(error)
 
     def _redirect_to_devnull(self, error: OSError) -> None:
-        devnull_fd = os.open(os.devnull, os.O_WRONLY)
+        devnull_fd = open_file(os.devnull, os.O_WRONLY)
         os.dup2(devnull_fd, self.fileno())
         os.close(devnull_fd)
         if error.errno not in _CLOSED_STREAM_ERRNOS:
@@ -42,12 +43,12 @@ class ErrorTolerantStream(io.TextIOWrapper):
 
 def reopen_closed_std_streams() -> None:
     """Opens /dev/null in place of closed standard streams, so that no other file gets file descriptor 0, 1 or 2."""
-    while (devnull_fd := os.open(os.devnull, os.O_RDWR)) <= 2:
+    while (devnull_fd := open_file(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(devnull_fd, True)
     os.close(devnull_fd)
     for name, fd in (("stdout", 1), ("stderr", 2)):
         if getattr(sys, name) is None:
-            patch_list.COMMAND_OUTPUT.replace(name, os.fdopen(fd, "w", closefd=False))
+            patch_list.COMMAND_OUTPUT.replace(name, os.fdopen(fd, "w", encoding="utf-8", closefd=False))
 
 
 def ignore_stdio_write_errors() -> None:

@@ -109,6 +109,8 @@ def _dataset_columns(loader: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _is_arange(column: Any) -> bool:
+    if isinstance(column, torch.Tensor) and column.numel() != len(column):
+        return False
     with suppress(Exception):  # the comparison may fail if the rows are not numbers
         return all(bool(column[row] == row) for row in (0, 1, len(column) - 1))
     return False

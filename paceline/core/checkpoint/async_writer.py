@@ -115,7 +115,7 @@ class AsyncCheckpointWriter:
             pending = self._incomplete_checkpoints.setdefault(
                 part.checkpoint_id, _PendingCheckpoint(part.checkpoint_id, set(self._active_ranks))
             )
-            memory = memoryview(mmap.mmap(fd, os.fstat(fd).st_size, prot=mmap.PROT_READ))
+            memory = memoryview(mmap.mmap(fd, os.fstat(fd).st_size, access=mmap.ACCESS_READ))
         finally:
             os.close(fd)
         layout, documents = msgspec.msgpack.decode(part.layout)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
-import mmap
 import os
 import stat
 from collections.abc import Collection, Iterator
@@ -34,6 +33,8 @@ from paceline.core.checkpoint.safetensors import (
     release_mapped_pages,
 )
 from paceline.errors import ConfigError
+from paceline.system.file_io import OpenDirectory, read_at
+from paceline.system.nameless_files import map_removable_file
 
 _MAX_MANIFEST_BYTES = 100_000_000
 
@@ -118,7 +119,7 @@ def read_documents(path: Path, prefixes: tuple[str, ...]) -> dict[str, bytes]:
             if name.startswith(prefixes) and name.endswith(".json"):
                 with _open_file(directory, name, file) as descriptor:
                     _verify_file(descriptor, name, file)
-                    documents[name.removesuffix(".json")] = os.pread(descriptor, file.size_bytes, 0)
+                    documents[name.removesuffix(".json")] = read_at(descriptor, file.size_bytes, 0)
     return documents
 
 
@@ -150,13 +151,10 @@ def read_checkpoint(
 
 
 @contextlib.contextmanager
-def _open_checkpoint(path: Path) -> Iterator[tuple[int, Manifest]]:
-    """Yields the descriptor of a checkpoint's directory, and its manifest. Raises InvalidFileError."""
-    with _open_without_following_links(path.name or str(path), path, stat.S_ISDIR) as (directory, _):
-        with _open_without_following_links(MANIFEST_FILE, MANIFEST_FILE, stat.S_ISREG, directory) as (
-            descriptor,
-            size_bytes,
-        ):
+def _open_checkpoint(path: Path) -> Iterator[tuple[OpenDirectory, Manifest]]:
+    """Yields a checkpoint's directory, and its manifest. Raises InvalidFileError."""
+    with _explain_errors(path.name or str(path)), contextlib.closing(OpenDirectory(path)) as directory:
+        with _open_regular_file(directory, MANIFEST_FILE) as (descriptor, size_bytes):
             if size_bytes > _MAX_MANIFEST_BYTES:
                 raise InvalidFileError(f"{MANIFEST_FILE} has {size_bytes} bytes")
             manifest = decode_manifest(FileIO(descriptor, closefd=False).read())
@@ -170,9 +168,9 @@ def _open_checkpoint(path: Path) -> Iterator[tuple[int, Manifest]]:
 
 
 @contextlib.contextmanager
-def _open_file(directory: int, name: str, file: ManifestEntry) -> Iterator[int]:
+def _open_file(directory: OpenDirectory, name: str, file: ManifestEntry) -> Iterator[int]:
     """Yields a file's descriptor. Raises InvalidFileError if its size differs from the manifest."""
-    with _open_without_following_links(name, name, stat.S_ISREG, directory) as (descriptor, size_bytes):
+    with _open_regular_file(directory, name) as (descriptor, size_bytes):
         if size_bytes != file.size_bytes:
             raise InvalidFileError(f"{name} has {size_bytes} bytes instead of {file.size_bytes}")
         yield descriptor
@@ -185,7 +183,7 @@ def _verify_file(descriptor: int, name: str, file: ManifestEntry) -> None:
 
 
 def _mmap_read_only(descriptor: int, size_bytes: int) -> memoryview:
-    return memoryview(mmap.mmap(descriptor, size_bytes, access=mmap.ACCESS_READ) if size_bytes else b"")
+    return map_removable_file(descriptor, size_bytes) if size_bytes else memoryview(b"")
 
 
 def _changed_file_error(name: str) -> InvalidFileError:
@@ -198,23 +196,25 @@ def unusable_checkpoint_error(path: Path, reason: InvalidFileError, fix: str) ->
 
 
 @contextlib.contextmanager
-def _open_without_following_links(
-    name: str, path: str | Path, has_expected_type: Any, directory: int | None = None
-) -> Iterator[tuple[int, int]]:
-    """Opens a file or directory, and yields its descriptor and size. Raises InvalidFileError for a symbolic link, or if
-    the check ``has_expected_type``, such as ``stat.S_ISREG``, fails. Does not block on a named pipe.
-    """
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
+def _open_regular_file(directory: OpenDirectory, name: str) -> Iterator[tuple[int, int]]:
+    """Yields a file's descriptor and size. Raises InvalidFileError for anything else, such as a link or a pipe."""
+    with _explain_errors(name):
+        descriptor = directory.open_file(name)
         try:
             status = os.fstat(descriptor)
-            if not has_expected_type(status.st_mode):
-                raise InvalidFileError(
-                    f"{name} is not a {'directory' if has_expected_type is stat.S_ISDIR else 'file'}"
-                )
+            if not stat.S_ISREG(status.st_mode):
+                raise InvalidFileError(f"{name} is not a file")
             yield descriptor, status.st_size
         finally:
             os.close(descriptor)
+
+
+@contextlib.contextmanager
+def _explain_errors(name: str) -> Iterator[None]:
+    try:
+        yield
+    except NotADirectoryError:
+        raise InvalidFileError(f"{name} is not a directory") from None
     except FileNotFoundError:
         raise InvalidFileError(f"{name} is missing") from None
     except OSError as error:

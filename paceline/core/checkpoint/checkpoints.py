@@ -10,9 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
-import math
 import os
-import shlex
 import shutil
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -50,6 +48,9 @@ from paceline.core.checkpoint.safetensors import (
     encode_to_buffers,
 )
 from paceline.errors import ConfigError, HostError
+from paceline.system.file_io import free_disk_bytes, fsync_path, open_file, read_at, replace_file
+from paceline.system.nameless_files import link_nameless_file
+from paceline.system.shell_words import quote_word
 
 # Marker file beside the checkpoints. It exists if they contain results that the script has not saved itself.
 _KEEP_MARKER_FILE = "needed"
@@ -75,7 +76,7 @@ class UnnamedFile:
     @property
     def chunks(self) -> Iterator[memoryview]:
         offset = 0
-        while chunk := os.pread(self.fd, CHUNK_BYTES, offset):
+        while chunk := read_at(self.fd, CHUNK_BYTES, offset):
             offset += len(chunk)
             yield memoryview(chunk)
 
@@ -130,7 +131,7 @@ class CheckpointStore:
         except OSError as error:
             raise CheckpointCleanupError(
                 f"the checkpoint {new} was saved, but older ones could not be deleted: {_error_text(error)}",
-                fix=f"check the permissions: ls -la {shlex.quote(str(self.directory))}",
+                fix=f"check the permissions: ls -la {quote_word(str(self.directory))}",
             ) from None
         return new
 
@@ -180,7 +181,7 @@ class CheckpointStore:
         self.directory.mkdir(exist_ok=True)
         new = self.directory / new_directory_name(step, self.list_checkpoint_paths())
         fsync_path(directory)
-        os.rename(directory, new)
+        replace_file(directory, new)
         fsync_path(self.directory.parent)
         self._delete_superseded(new, self._max_checkpoints)
 
@@ -243,7 +244,7 @@ class CheckpointStore:
         existing = self.list_checkpoint_paths()
         size_bytes = _total_size_bytes(files)
         written_bytes = sum(file.size_bytes for file in files.values() if isinstance(file, UnnamedFile))
-        free_bytes = self._free_bytes() + written_bytes
+        free_bytes = free_disk_bytes(self.directory) + written_bytes
         # Estimated size of the old checkpoints that are deleted once this one is written.
         retired_bytes = size_bytes * max(len(existing) + 1 - self._max_checkpoints, 0)
         if size_bytes > free_bytes or (is_optional and 2 * size_bytes > free_bytes + retired_bytes):
@@ -260,7 +261,7 @@ class CheckpointStore:
             time = datetime.now().astimezone().isoformat(timespec="seconds")
             _write_file(temporary / MANIFEST_FILE, [encode_manifest(Manifest(version, step, time, written))])
             fsync_path(temporary)
-            os.rename(temporary, new)
+            replace_file(temporary, new)
         finally:
             shutil.rmtree(temporary, ignore_errors=True)  # exists only if writing has failed
         fsync_path(self.directory)
@@ -296,7 +297,7 @@ class CheckpointStore:
     def _delete(self, paths: Iterable[Path]) -> None:
         """Deletes these checkpoints. If one cannot be deleted, deletes the others, and raises OSError."""
         try:
-            _try_each_path(paths, lambda path: os.rename(path, self.directory / (_DELETING_PREFIX + path.name)))
+            _try_each_path(paths, lambda path: replace_file(path, self.directory / (_DELETING_PREFIX + path.name)))
         finally:
             fsync_path(self.directory)  # the renames must be on disk before any file is deleted
             self._remove_partial_directories()
@@ -310,17 +311,15 @@ class CheckpointStore:
         ]
         _try_each_path(leftovers, _remove_unless_in_use)
 
-    def _free_bytes(self) -> float:
-        disk = os.statvfs(self.directory)
-        return disk.f_bavail * disk.f_frsize if disk.f_blocks else math.inf  # 0 blocks: unknown free space
-
     def _make_write_error(self, step: int, needed_bytes: int, error: OSError, *, is_optional: bool) -> HostError:
         what = f"the checkpoint of step {step} could not be written to {self.directory}: {_error_text(error)}"
         why = "earlier checkpoints are unchanged"
         fix = "choose another directory with --run-dir"
         if error.errno in _DISK_FULL_ERRNOS:
             with contextlib.suppress(OSError):
-                what += f"; it needs {_format_mb(needed_bytes)}, and {_format_mb(self._free_bytes())} are free"
+                what += (
+                    f"; it needs {_format_mb(needed_bytes)}, and {_format_mb(free_disk_bytes(self.directory))} are free"
+                )
             fix = (
                 "free some space, keep fewer checkpoints (--keep-checkpoints 1), or choose another directory with "
                 "--run-dir"
@@ -384,8 +383,7 @@ def _link_or_write_file(path: Path, file: FileContent) -> ManifestEntry:
     if not isinstance(file, UnnamedFile):
         return _write_file(path, file.chunks)
     try:
-        # CPython 3.11 follows the symbolic link only if it gets a ``src_dir_fd``, which an absolute path does not use.
-        os.link(f"/proc/self/fd/{file.fd}", path, src_dir_fd=file.fd)
+        link_nameless_file(file.fd, path)
     except OSError:  # the file system has no O_TMPFILE, or the checkpoints are on another one
         return _write_file(path, file.chunks)
     digest = hashlib.sha256()
@@ -399,7 +397,7 @@ def _write_file(path: Path, buffers: Iterable[memoryview]) -> ManifestEntry:
     """Writes a new file, and returns when the file is on disk. Raises OSError."""
     digest = hashlib.sha256()
     size_bytes = 0
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+    descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     try:
         for buffer in buffers:
             for start in range(0, len(buffer), CHUNK_BYTES):
@@ -421,18 +419,6 @@ def link_or_copy(source: Path, target: Path) -> None:
     except OSError:
         shutil.copyfile(source, target)
         fsync_path(target)
-
-
-def fsync_path(path: Path) -> None:
-    """Calls ``fsync`` on a directory or a file. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # some file systems cannot sync directories
-            raise
-    finally:
-        os.close(descriptor)
 
 
 def _total_size_bytes(files: Mapping[str, FileContent]) -> int:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from paceline.core.checkpoint import safetensors
 from paceline.errors import HostError
+from paceline.system.file_io import replace_file
 
 
 def write_weights(path: Path, tensors: Mapping[str, safetensors.RawTensor], metadata: Mapping[str, str]) -> None:
@@ -18,6 +19,6 @@ def write_weights(path: Path, tensors: Mapping[str, safetensors.RawTensor], meta
         path.parent.mkdir(parents=True, exist_ok=True)
         with partial_path.open("wb") as file:
             file.writelines(buffers)
-        partial_path.replace(path)
+        replace_file(partial_path, path)
     except OSError as error:
         raise HostError(f"the weights cannot be written to {path}: {error.strerror}") from None

@@ -26,6 +26,7 @@ from paceline.core.checkpoint.checkpoint_format import PARTS_DOCUMENT_PREFIX
 from paceline.core.checkpoint.checkpoint_reader import read_documents
 from paceline.core.checkpoint.safetensors import InvalidFileError, read_tensor_ranges
 from paceline.protocol.messages import PartName
+from paceline.system.file_locks import lock_file
 
 PARTS_DIRECTORY = "parts"
 NODE_PARTS_DIRECTORY = ".paceline-parts"  # within --run-dir, on a node of torchrun or Ray
@@ -98,13 +99,11 @@ def claim_directory(directory: Path, run_id: str = "") -> str:
 
     Given a ``run_id``, makes that run the owner, and first moves aside the parts of another run that had its name.
     """
-    import fcntl  # imported late, since Windows does not have it
-
     with suppress(OSError):
         directory.mkdir(0o700, parents=True, exist_ok=True)
-        with (directory / _RUN_ID_FILE).open("a+", errors="replace") as file:
+        with (directory / _RUN_ID_FILE).open("a+", encoding="utf-8", errors="replace") as file:
             with suppress(OSError):  # the file system may not support locks
-                fcntl.flock(file, fcntl.LOCK_EX)
+                lock_file(file.fileno())
             file.seek(0)
             owner = re.sub("[^0-9a-f]", "", file.read(64))
             run_id = run_id or owner or secrets.token_hex(8)
@@ -198,12 +197,12 @@ def record_standby_parts(directory: Path, names: Collection[str]) -> None:
     if names:
         with suppress(OSError):
             directory.mkdir(exist_ok=True)
-            (directory / _STANDBY_FILE).write_text("\n".join(names))
+            (directory / _STANDBY_FILE).write_text("\n".join(names), encoding="utf-8")
 
 
 def parts_in_use(checkpoints: Sequence[Path]) -> set[str]:
     """Returns the parts that a run's checkpoints and the standby's copies of them need."""
     names = part_names(checkpoints)
     with suppress(OSError, IndexError, ValueError):
-        names |= {*(parts_directory(checkpoints[0]) / _STANDBY_FILE).read_text().split()}
+        names |= {*(parts_directory(checkpoints[0]) / _STANDBY_FILE).read_text(encoding="utf-8").split()}
     return names

@@ -6,7 +6,6 @@ lost before, so the launcher lists those that were lost as the run stopped in lo
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from paceline.core.checkpoint.host_parts import HostParts
 from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
 from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.errors import ConfigError, format_names, format_warning
+from paceline.system.shell_words import join_words
 
 LOST_WORKERS_DOCUMENT = "lost"
 
@@ -60,7 +60,7 @@ def missing_workers_warning(step: int, ranks: Sequence[int], paths: Sequence[Pat
     fix = ""
     whole = newest_whole_checkpoint(paths)
     if whole is not None and (later := paths[paths.index(whole) + 1 :]):
-        command = shlex.join(["rm", "-r", *map(str, later)])
+        command = join_words(["rm", "-r", *map(str, later)])
         fix = f"to continue from the whole checkpoint {whole.name} instead, run this before a resume: {command}"
     return format_warning(
         f"the checkpoint of step {step} lacks the state of {format_names([f'worker {rank}' for rank in ranks])}",

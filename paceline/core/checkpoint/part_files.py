@@ -14,11 +14,12 @@ from typing import Any
 import msgspec
 
 from paceline.core.checkpoint import safetensors
-from paceline.core.checkpoint.checkpoints import fsync_path, link_or_copy
+from paceline.core.checkpoint.checkpoints import link_or_copy
 from paceline.core.checkpoint.host_parts import hash_in_name, hashed_part_name, is_intact
 from paceline.core.memory import spill_files
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name
 from paceline.core.params.packing import TensorsByKey
+from paceline.system.file_io import fsync_path, replace_file
 
 OWN_PARTS_KEY = "own_parts"  # in a worker's state: parts with the state of its own optimizers, the best first
 PERIOD_PART_KEY = "part"  # in a period's state: the part with all that ``Period.state_dict`` does not have
@@ -45,7 +46,8 @@ def write_part(directory: Path, document: Any, tensors: TensorsByKey, name: str 
                     digest.update(chunk)
                 file.write(chunk)
         fsync_path(temporary)
-        name = temporary.rename(directory / (name or hashed_part_name(digest.hexdigest()))).name
+        name = name or hashed_part_name(digest.hexdigest())
+        replace_file(temporary, directory / name)
     finally:
         temporary.unlink(missing_ok=True)
     fsync_path(directory)
@@ -72,6 +74,6 @@ def adopt_part(directory: Path, name: str, earlier_directories: Iterable[str]) -
         temporary = directory / f"new-{os.urandom(8).hex()}.safetensors"
         with suppress(OSError):
             link_or_copy(path, temporary)
-            temporary.rename(directory / name)
+            replace_file(temporary, directory / name)
             return True
     return False

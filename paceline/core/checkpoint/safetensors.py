@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, NamedTuple
 import msgspec
 
 from paceline.errors import ConfigError
+from paceline.system.process_memory import drop_mapped_pages
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -161,8 +162,8 @@ def release_mapped_pages(data: Buffer) -> None:
 
     The view stays valid. A reader calls this after each chunk of a file that may be larger than memory.
     """
-    if isinstance(mapping := memoryview(data).obj, mmap.mmap) and hasattr(mmap, "MADV_DONTNEED"):
-        mapping.madvise(mmap.MADV_DONTNEED)
+    if isinstance(mapping := memoryview(data).obj, mmap.mmap):
+        drop_mapped_pages(mapping)
 
 
 def parse_tensors(file: str, data: memoryview) -> dict[str, RawTensor]:

@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.data_shard import DataShard
-from paceline.core.data.fingerprint import fingerprint_of_batch
+from paceline.core.data.fingerprint import rounded_fingerprint_of_batch
 from paceline.core.data.indexed_batches import CountedBatch, StepBatchReader, StreamStepReader, iter_claimed_batches
 from paceline.core.data.length_uses import LengthCall
 from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, WorkerLoader, length_or_none
@@ -299,7 +299,7 @@ class StreamSharder(BatchSharder):
     def _iter_and_report_first_hash(self, batches: Iterable[T], epoch: int) -> Iterator[T]:
         for index, batch in enumerate(batches):
             if not index:
-                self._report_first_hash(fingerprint_of_batch(batch), epoch)
+                self._report_first_hash(rounded_fingerprint_of_batch(batch), epoch)
             yield batch
 
     def _report_first_hash(self, fingerprint: int, epoch: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from heapq import nsmallest
 from itertools import chain, islice
 from typing import Any
@@ -39,6 +39,18 @@ def fingerprint_of_batch(batch: Any) -> int:
     """Returns a hash of the values in a batch; 0 for a batch of unknown type."""
     hashes = [_hash_value(value) for value in islice(iter_leaves(batch), _NUM_HASHED_ITEMS)]
     return zlib.crc32(repr(hashes).encode()) if any(hashes) else 0
+
+
+def rounded_fingerprint_of_batch(batch: Any) -> int:
+    """Like ``fingerprint_of_batch``, for comparing the batches of different machines."""
+    return fingerprint_of_batch([*map(_round_floats, islice(iter_leaves(batch), _NUM_HASHED_ITEMS))])
+
+
+def _round_floats(value: Any) -> Any:
+    """Other systems and CPUs compute other last bits, as in ``torch.randn``."""
+    if isinstance(value, torch.Tensor) and value.dtype in (torch.float32, torch.float64):
+        return value.detach().to(torch.float32 if value.dtype == torch.float64 else torch.bfloat16)
+    return value
 
 
 def summarize_sampler_attributes(sampler: Any) -> list[object]:
@@ -83,7 +95,7 @@ def _dataset_fingerprint_bytes(data: Any) -> Iterator[bytes]:
         case TensorDataset():
             for tensor in data.tensors:
                 yield repr((tensor.dtype, tuple(tensor.shape))).encode()
-                yield _subsampled_tensor_bytes(tensor)
+                yield _subsampled_tensor_bytes(tensor, _round_floats)
         case _:
             for value in getattr(data, "__dict__", {}).values():
                 if type(value) is dict and all(type(k) is str and type(v) is int for k, v in value.items()):
@@ -98,14 +110,14 @@ def _sampler_index_bytes(loader: DataLoader[Any]) -> Iterator[bytes]:
         yield repr([indices[position] for position in range(0, len(indices), _sampling_stride(len(indices)))]).encode()
 
 
-def _subsampled_tensor_bytes(tensor: torch.Tensor) -> bytes:
+def _subsampled_tensor_bytes(tensor: torch.Tensor, convert: Callable[[Any], Any] = lambda values: values) -> bytes:
     if tensor.layout is not torch.strided or not tensor.numel():
         return b""
     rows = (
         tensor.detach()[:: _sampling_stride(len(tensor))].flatten(1) if tensor.dim() > 1 else tensor.detach()[:, None]
     )
     sampled = rows[:, :: _sampling_stride(rows.shape[1])].contiguous().cpu()
-    return np.asarray(sampled.view(torch.uint8)).tobytes()
+    return np.asarray(convert(sampled).view(torch.uint8)).tobytes()
 
 
 def _sampling_stride(length: int) -> int:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
-from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 import msgspec
@@ -109,7 +108,7 @@ def _initialize_process(initialize: Callable[[int], None] | None, index: int, nu
 
 
 class _ReaderDataset(IterableDataset[ReaderMessage]):
-    def __init__(self, settings: BatchSettings, open_shards: list[Cursor], next_shards: Connection) -> None:
+    def __init__(self, settings: BatchSettings, open_shards: list[Cursor], next_shards: Any) -> None:
         self.settings = settings
         self._open_shards = open_shards
         self._next_shards = next_shards

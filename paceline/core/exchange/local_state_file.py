@@ -22,6 +22,7 @@ from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.variables.variable_files import VARIABLES_DIRECTORY
 from paceline.errors import ConfigError
+from paceline.system.file_io import open_file
 
 
 def save_local_state(context: ProcessContext, dist_optimizer: DistOptimizerBase, index: int, step: int) -> None:
@@ -63,4 +64,4 @@ def _open_file(context: ProcessContext, index: int, step: int) -> BinaryIO:
     """Two files take turns, since the worker may die before the next exchange is applied."""
     path = context.directory / VARIABLES_DIRECTORY / f"optimizer-{context.rank}-{index}.{step % 2}"
     path.parent.mkdir(exist_ok=True)
-    return open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b")
+    return open(open_file(path, os.O_RDWR | os.O_CREAT, 0o600, follow_symlinks=False), "r+b")

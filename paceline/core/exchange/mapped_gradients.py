@@ -30,6 +30,7 @@ from paceline.core.params.gradient_writer import FLOAT32_VECTOR_NAME
 from paceline.core.process.run_in_fork import is_fork_awaited
 from paceline.protocol.partition import ALIGN
 from paceline.system.detachable_mapping import DetachableMapping
+from paceline.system.processes import register_at_fork
 
 MIN_GRADIENT_BYTES = 1 << 20  # for a smaller gradient, the hook takes a noticeable part of the copy's time
 # A gradient with more blocks of zeros, such as an embedding's, stays private: the step copies only its other blocks.
@@ -211,5 +212,4 @@ def _after_fork_in_child() -> None:
         os.abort()
 
 
-if hasattr(os, "register_at_fork"):  # not available on Windows
-    os.register_at_fork(before=_before_fork, after_in_parent=_lock.release, after_in_child=_after_fork_in_child)
+register_at_fork(before=_before_fork, after_in_parent=_lock.release, after_in_child=_after_fork_in_child)

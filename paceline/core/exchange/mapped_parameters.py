@@ -24,6 +24,7 @@ from paceline.core.process.run_in_fork import is_fork_awaited
 from paceline.system import copy_on_write
 from paceline.system.copy_on_write import ByteRange, CopyOnWriteMapping
 from paceline.system.process_memory import private_file_mappings
+from paceline.system.processes import register_at_fork
 from paceline.system.segment import MappedMemory, mapped_address
 
 
@@ -186,5 +187,4 @@ def _make_all_mappings_private() -> None:
         mapping.make_pages_private()
 
 
-if hasattr(os, "register_at_fork"):  # not available on Windows
-    os.register_at_fork(before=_make_all_mappings_private)
+register_at_fork(before=_make_all_mappings_private)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 from collections.abc import Callable
 from typing import TypeAlias
 
@@ -23,6 +22,7 @@ from paceline.protocol.server_group import server_group_size
 from paceline.protocol.sync_steps import WaitDone, Waiting, find_contributors, next_awaited_worker
 from paceline.protocol.update_log import LogEntry
 from paceline.system import segment
+from paceline.system.system_calls import wait_readable
 
 
 class ServerShard:
@@ -254,6 +254,4 @@ def _next_log_entry_task(shard: ServerShard, member: int) -> _LogEntryTask | Wai
 
 
 def _has_launcher_message(channel: int) -> bool:
-    poll = select.poll()
-    poll.register(channel, select.POLLIN)
-    return bool(poll.poll(0))
+    return bool(wait_readable([channel], 0))

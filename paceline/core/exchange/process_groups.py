@@ -7,7 +7,6 @@ works between GPUs: a collective with a dead worker never ends, so the others ab
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -21,6 +20,7 @@ from zlib import crc32
 import torch
 
 from paceline.errors import ConfigError
+from paceline.system.processes import kill_process
 
 distributed: Any = torch.distributed  # typed as Any because torch's type stubs lack some of the names used here
 _closed_busy_groups: list[_GroupHandle] = []  # closed gloo groups, kept alive until their pending collectives end
@@ -233,7 +233,7 @@ class ProcessGroups:
                 f"worker {self._rank} ends itself: NCCL has not {action} a process group in {_NCCL_HANG_TIMEOUT_S} s\n"
             )
             sys.stderr.flush()
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_process(os.getpid())
 
         timer = Timer(_NCCL_HANG_TIMEOUT_S, kill_self)
         timer.daemon = True

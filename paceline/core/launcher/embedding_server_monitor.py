@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from pkgutil import resolve_name
@@ -17,6 +16,7 @@ from paceline.core.process.entrypoint import EMBEDDINGS_DIRECTORY, EMBEDDINGS_SA
 from paceline.core.process.process_config import ProcessConfig
 from paceline.errors import format_warning
 from paceline.protocol import messages
+from paceline.system.shell_words import join_words
 
 
 class EmbeddingServerMonitor:
@@ -61,7 +61,7 @@ def unsaved_embeddings_warning(job: Job, directory: Path, trained_s: float) -> s
         return format_warning(
             f"{what}, so the run keeps its last checkpoint",
             why=f"the rows of later steps are lost; to have them, end the script with {call}",
-            fix=shlex.join(["paceline", "embeddings", str(directory), "--output", "model.safetensors"]),
+            fix=join_words(["paceline", "embeddings", str(directory), "--output", "model.safetensors"]),
         )
     return (
         format_warning(f"{what}, so they are lost", fix=f"end the script with {call}")

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paceline.system.process_stats import measure_activity
+from paceline.system.process_stats import PROC, SYSFS, measure_activity
 
 # Seconds between two readings of the energy counters. At 200 W, a 262 kJ counter wraps around in about 20 minutes.
 _POLL_INTERVAL_S = 60.0
@@ -59,7 +59,7 @@ class EnergyAndCpuMeter:
 
     @staticmethod
     def _process_tree_cpu_s() -> float:
-        return measure_activity(Path("/proc"), os.getpid()).cpu_s
+        return measure_activity(PROC, os.getpid()).cpu_s
 
 
 def _per_1000_samples(value: float | None, samples: int) -> float | None:
@@ -72,7 +72,7 @@ class EnergyMeter:
     ``source_description``: a text that says what is measured, such as "2 processors", or why nothing can be measured.
     """
 
-    def __init__(self, sys: Path = Path("/sys"), proc: Path = Path("/proc")) -> None:
+    def __init__(self, sys: Path = SYSFS, proc: Path = PROC) -> None:
         self._total_j = 0.0
         self._last_poll_s = time.monotonic()
         packages = list[_JouleCounter]()
@@ -118,13 +118,13 @@ def _cpu_energy_counters(directory: Path) -> Iterator[_JouleCounter]:
     no energy is counted twice.
     """
     for zone in sorted(directory.glob("intel-rapl:*")):
-        if (zone / "name").read_text().startswith("package"):
-            range_j = int((zone / "max_energy_range_uj").read_text()) / 1e6
+        if (zone / "name").read_text(encoding="utf-8").startswith("package"):
+            range_j = int((zone / "max_energy_range_uj").read_text(encoding="utf-8")) / 1e6
             yield _JouleCounter(partial(_read_rapl_joules, zone / "energy_uj"), range_j)
 
 
 def _read_rapl_joules(file: Path) -> float:
-    return int(file.read_text()) / 1e6
+    return int(file.read_text(encoding="utf-8")) / 1e6
 
 
 def _gpu_energy_counters(nvml: Any) -> Iterator[_JouleCounter]:
@@ -145,6 +145,6 @@ def _read_gpu_joules(nvml: Any, gpu: Any) -> float:
 
 def _is_virtual_machine(proc: Path) -> bool:
     try:
-        return " hypervisor" in (proc / "cpuinfo").read_text()
+        return " hypervisor" in (proc / "cpuinfo").read_text(encoding="utf-8")
     except OSError:
         return False

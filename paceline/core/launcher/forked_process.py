@@ -7,7 +7,6 @@ import errno
 import io
 import multiprocessing.spawn
 import os
-import socket
 import sys
 import threading
 import traceback
@@ -32,15 +31,16 @@ from paceline.core.process import main_module, table_scalings
 from paceline.core.process import process_context as contexts
 from paceline.core.process.gpu_assignment import assign_gpu
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
+from paceline.core.process.path_checks import route_path_checks_through_stat
 from paceline.core.process.process_config import ProcessConfig
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.script_children import (
     exit_forks_at_end,
-    keep_children_after_exit,
     kill_children_on_death,
     run_exit_handlers,
 )
 from paceline.core.process.snapshot_reads import install_snapshot_reads
+from paceline.core.process.standard_input import SharedStdin
 from paceline.core.process.user_traceback import format_exception_line, format_user_traceback
 from paceline.core.process.worker_signals import set_up_local_worker
 from paceline.core.restart.script_files import install_file_tracker
@@ -50,12 +50,12 @@ from paceline.core.worker.script_errors import explain_failure
 from paceline.core.worker.worker import Worker
 from paceline.errors import PacelineError
 from paceline.protocol import messages
+from paceline.system.file_io import read_at
+from paceline.system.group_kill import keep_children_after_exit
 from paceline.system.prctl import die_with_parent, set_process_name
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
-
-    from paceline.core.process.standard_input import SharedStdin  # imports fcntl, which Windows lacks
 
 
 @dataclass(frozen=True)
@@ -75,20 +75,21 @@ class ForkArguments:
 
 
 def main(
-    role: str, rank: int, encoded_config: bytes, descriptors: tuple[int, ...], parent_pid: int, stdin: SharedStdin
+    request: messages.ForkProcess, channel: Channel, descriptors: tuple[int, ...], parent_pid: int, stdin: SharedStdin
 ) -> NoReturn:
-    """Runs a forked worker or server, then exits. ``descriptors``: the files that ``ForkArguments`` lists."""
+    """Runs a worker or server, then exits. ``descriptors``: the shared run state, the log, and any ``payload_fd``."""
+    role = request.role
+    rank = request.rank
+    run_state_fd, log_fd, *payload_fds = descriptors
     status = 1
     original_exit = os._exit
     try:
         die_with_parent(parent_pid)
-        _redirect_output_to_log(descriptors[2])
-        config = msgspec.msgpack.decode(encoded_config, type=ProcessConfig)
+        _redirect_output_to_log(log_fd)
+        config = msgspec.msgpack.decode(request.setup, type=ProcessConfig)
         set_process_name(f"paceline:{role[0]}{rank}", config.command)
         torch.set_num_threads(config.num_threads)
-        context = ProcessContext.from_config(
-            config, role, rank, Channel(socket.socket(fileno=descriptors[0])), descriptors[1]
-        )
+        context = ProcessContext.from_config(config, role, rank, channel, run_state_fd)
         run_state = context.run_state
         if role == "worker" and role not in config.role_overrides:
             set_up_local_worker(run_state, rank)
@@ -98,14 +99,16 @@ def main(
         contexts.current_context = context
         table_scalings.set_saved_scalings(config.scalings)
         stdin.install_in_worker(rank, lambda: run_state.is_interrupted, partial(_warn_waiting_for_stdin, context))
-        payload_fd = descriptors[3] if len(descriptors) > 3 else None
-        status = _run_and_report_errors(ForkArguments(context, config, encoded_config, descriptors[:3], payload_fd))
+        descriptors = channel.fileno(), run_state_fd, log_fd
+        payload_fd = next(iter(payload_fds), None)
+        status = _run_and_report_errors(ForkArguments(context, config, request.setup, descriptors, payload_fd))
     except BaseException:  # noqa: BLE001  the outermost line
         traceback.print_exc()
     finally:
         with contextlib.suppress(BaseException):  # ignores a closed pipe
             sys.stdout.flush()
             sys.stderr.flush()
+        channel.deliver_before_exit()
         original_exit(status)
 
 
@@ -133,6 +136,7 @@ def _run_worker_script(forked: ForkArguments) -> None:
     seed_all(context.job.seed)  # so that even an unseeded script builds the same model on all workers
     _make_os_exit_notify_launcher(context)
     assign_gpu(context.rank * context.job.stages, config.script, config.args)
+    route_path_checks_through_stat()
     install_file_write_guards(context)
     install_file_tracker(context)
     shield_loaders_from_sigterm()
@@ -192,6 +196,7 @@ def _make_os_exit_notify_launcher(context: ProcessContext) -> None:
         if os.getpid() == worker_pid and threading.current_thread() is threading.main_thread():
             with contextlib.suppress(RunAbortedError, ChannelClosedError):
                 report_script_error_exit(context, status) if status else _report_script_finished(context)
+            context.channel.deliver_before_exit()
         original_exit(status)
 
     patch_list.REPORTED_EXIT.replace("_exit", report_and_exit)
@@ -219,8 +224,8 @@ def _call_launched_function(rank: int, main: dict[str, Any], payload_fd: int) ->
     multiprocessing.spawn.prepare(main)
     contexts.is_importing_main = False
     # Unpickling is safe: only the launching program and its child processes have the file ``payload_fd``
-    # (docs/design/links-and-security.md). os.pread does not move the file position, which all workers share.
-    function, args = ForkingPickler.loads(os.pread(payload_fd, os.fstat(payload_fd).st_size, 0))
+    # (docs/design/links-and-security.md). ``read_at`` does not move the file position, which all workers share.
+    function, args = ForkingPickler.loads(read_at(payload_fd, os.fstat(payload_fd).st_size, 0))
     function(rank, *args)
 
 
@@ -302,5 +307,5 @@ def _redirect_output_to_log(log_fd: int) -> None:
     for name, descriptor in (("stdout", 1), ("stderr", 2)):
         old = getattr(sys, name)
         raw = DiskFullTolerantLogFile(descriptor, "w", closefd=False)
-        new = io.TextIOWrapper(io.BufferedWriter(raw), old.encoding, old.errors, line_buffering=True)
+        new = io.TextIOWrapper(io.BufferedWriter(raw), old.encoding, old.errors, "\n", line_buffering=True)
         patch_list.OUTPUT_TO_LOG.replace(name, new)

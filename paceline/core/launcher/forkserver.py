@@ -126,9 +126,7 @@ def _fork_process(
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         channel.close()
         launcher_socket.close()
-        forked_process.main(
-            request.role, request.rank, request.setup, (child_socket.detach(), *descriptors), forkserver_pid, stdin
-        )
+        forked_process.main(request, Channel(child_socket), descriptors, forkserver_pid, stdin)
         raise AssertionError("a forked process returned instead of exiting")
     children[pid] = (request.role, request.rank)
     channel.send(messages.ProcessForked(request.role, request.rank, pid), (launcher_socket.fileno(),))

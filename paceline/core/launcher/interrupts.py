@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import FrameType
 
-from paceline.core.process.worker_signals import PREEMPTION_SIGNALS
-from paceline.system.signals import handle_signals
+from paceline.system.file_io import open_file
+from paceline.system.signals import HANGUP_SIGNALS, PREEMPTION_SIGNALS, handle_signals, list_stop_signals
 
 DEBOUNCE_S = 0.5  # signals within this many seconds of a stop request count as the same request
 _SIGNAL_NAMES: dict[int, str] = {signal.SIGINT: "Ctrl-C"}
@@ -46,9 +46,7 @@ class InterruptCounter:
 
     def catch_signals(self) -> AbstractContextManager[None]:
         """Counts signals for the duration of a ``with`` block. Does nothing outside of the main thread."""
-        signums = [signal.SIGINT, signal.SIGTERM]
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # under nohup, SIGHUP stays ignored
-            signums.append(signal.SIGHUP)
+        signums = list_stop_signals()
         # Keep any SIGUSR1 and SIGUSR2 handlers that the program set before calling ``paceline.launch``.
         signums += [signum for signum in PREEMPTION_SIGNALS if signal.getsignal(signum) is signal.SIG_DFL]
         return handle_signals(signums, self._count_or_queue_signal)
@@ -79,13 +77,13 @@ class InterruptCounter:
             return
         self.has_received_ctrl_c |= signum == signal.SIGINT
         self.record_stop_signal(signum)
-        if signum == signal.SIGHUP:
+        if signum in HANGUP_SIGNALS:
             _redirect_terminal_to_devnull()
 
 
 def _redirect_terminal_to_devnull() -> None:
     """Redirects output to /dev/null once the terminal is closed, so write errors cannot prevent saving the run."""
-    devnull = os.open(os.devnull, os.O_RDWR)
+    devnull = open_file(os.devnull, os.O_RDWR)
     for descriptor in (0, 1, 2):
         if os.isatty(descriptor):
             os.dup2(devnull, descriptor)

@@ -33,13 +33,12 @@ from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.launcher.machine_monitor import MachineMonitor
 from paceline.core.launcher.pause_monitor import PauseMonitor
 from paceline.core.launcher.reporter import ProcessFailure, RunReporter
-from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
+from paceline.core.launcher.run_processes import FORKSERVER_KEY, ProcessChannel, RunProcesses
 from paceline.core.launcher.scale_handler import ScaleRequestValidator
 from paceline.core.launcher.shared_segments import SharedSegments
 from paceline.core.launcher.stop_monitor import StopMonitor
 from paceline.core.launcher.watchdog import DeadlockCheck, HangDetector, LongWaitDetector, ProcessKey
 from paceline.core.launcher.worker_monitor import WorkerMonitor
-from paceline.core.memory.channel import Channel
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import AWAITS_CONNECTION, RunState
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT
@@ -73,7 +72,7 @@ class Launcher:
         config: ProcessConfig,
         reporter: RunReporter,
         forkserver: ChildProcess,
-        channel: Channel,
+        channel: ProcessChannel,
         descriptors: tuple[int, ...],
         interrupts: InterruptCounter,
     ) -> None:

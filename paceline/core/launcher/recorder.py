@@ -30,6 +30,7 @@ from paceline.core.launcher.run_files import (
 from paceline.errors import HostError
 from paceline.protocol.replica_comparison import ReplicaComparison
 from paceline.system.host_limits import usable_cores
+from paceline.system.operating_system import SYSTEM_NAME
 
 _MAX_BUFFERED_METRICS = 256
 _EARLIER_METRICS_PER_FLUSH = 2000  # reading this many metrics takes about 10 ms
@@ -88,7 +89,7 @@ class RunRecorder:
             servers=job.servers,
             engine=job.engine,
             git=_git_commit_hash(),
-            machines=[{"host": platform.node(), "cores": usable_cores(), "system": platform.system()}],
+            machines=[{"host": platform.node(), "cores": usable_cores(), "system": SYSTEM_NAME}],
             started=datetime.now().astimezone().isoformat(timespec="seconds"),
         )
         self.write_run_info()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import platform
-import shlex
 import time
 import traceback
 from codecs import getincrementaldecoder
@@ -37,6 +36,7 @@ from paceline.core.restart import reduce_history
 from paceline.core.steps.metrics import MetricsMerger
 from paceline.protocol import messages
 from paceline.protocol.gradient_trend import find_unstable_layer
+from paceline.system.shell_words import quote_word
 
 # Role and rank of the process that failed, and its error.
 ProcessFailure: TypeAlias = tuple[str, int, messages.ProcessFailed]
@@ -126,7 +126,7 @@ class RunReporter(RunRecorder):
             self.show_notice(kind, text)
 
     def append_to_log(self, role: str, rank: int, text: str) -> None:
-        with suppress(OSError), (self.directory / "logs" / f"{role}-{rank}.log").open("a") as file:
+        with suppress(OSError), (self.directory / "logs" / f"{role}-{rank}.log").open("a", encoding="utf-8") as file:
             file.write(text)
 
     def add_process_to_run_info(self, role: str, pid: int, rank: int = 0) -> None:
@@ -169,7 +169,7 @@ class RunReporter(RunRecorder):
             self._has_warned_of_full_disk = True
             what = f"metrics and events cannot be written to {self.directory}: {self.write_error.strerror}"
             why = "training continues; they are kept in memory, and written when that is possible"
-            fix = f"free some space: df -h {shlex.quote(str(self.directory))}"
+            fix = f"free some space: df -h {quote_word(str(self.directory))}"
             self.warn(errors.format_warning(what, why=why, fix=fix))
 
     def write_metrics_up_to_checkpoint(self, state_json: bytes) -> None:
@@ -271,10 +271,10 @@ class RunReporter(RunRecorder):
         what = f"the launcher has failed: {type(error).__name__}: {error}"
         log = self.directory / "logs" / "launcher.log"
         with suppress(OSError):
-            log.write_text(traceback.format_exc())
+            log.write_text(traceback.format_exc(), encoding="utf-8")
         with suppress(OSError, ValueError):  # ValueError: the files are closed already
             self.close("failed", what, errors.HostError.exit_code, 0.0)
-        return errors.HostError(what, fix=f"tail {shlex.quote(str(log))}")
+        return errors.HostError(what, fix=f"tail {quote_word(str(log))}")
 
     def report_run_end(self, reason: str, failure: ProcessFailure | None, trained_samples: Iterable[int]) -> None:
         """Reports the end of the run. ``trained_samples``: how many samples each worker has trained on."""

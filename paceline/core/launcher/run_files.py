@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from paceline.errors import HostError
+from paceline.system.file_io import replace_file
 
 _MAX_BUFFERED_BYTES = 64_000_000
 
@@ -45,7 +46,7 @@ def replace_file_atomically(path: Path, chunks: Iterable[bytes]) -> None:
     try:
         with temporary.open("wb") as file:
             file.writelines(chunks)
-        temporary.replace(path)
+        replace_file(temporary, path)
     except OSError:
         with contextlib.suppress(OSError):
             temporary.unlink()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import shutil
 import socket
 import subprocess
@@ -37,7 +36,9 @@ from paceline.core.launcher.merge_traces import merge_traces
 from paceline.core.launcher.recorder import create_run_directory
 from paceline.core.launcher.reporter import RecordQueue, RunReporter
 from paceline.core.launcher.run_files import replace_or_overwrite, write_errors_as_host_error
+from paceline.core.launcher.run_processes import ProcessChannel
 from paceline.core.launcher.spare_forkserver import take_spare_forkserver
+from paceline.core.launcher.spawner import Spawner
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.run_state import RunState
 from paceline.core.positions import stream_logs
@@ -55,9 +56,10 @@ from paceline.core.process.process_config import EntryPoints, ProcessConfig, Rol
 from paceline.core.variables import variable_files
 from paceline.protocol import messages
 from paceline.run_lock import lock_run_directory
-from paceline.system import allocator, segment
+from paceline.system import allocator, linux_features, segment
 from paceline.system.child_process import ChildProcess
 from paceline.system.host_limits import usable_cores
+from paceline.system.operating_system import CAN_FORK
 from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import memfd_create
 
@@ -95,9 +97,7 @@ def run_local(
     traceback.
     """
     script, args = ("", ()) if isinstance(program, LaunchedFunction) else (str(program.path), program.args)
-    if not sys.platform.startswith("linux"):
-        fix = shlex.join(["python", script or "SCRIPT", *args])
-        raise errors.HostError(f"several workers need Linux; this is {sys.platform}", fix=fix)
+    linux_features.check_job(job)
     if isinstance(program, LaunchedFunction) and job.saves_by_itself:
         # `paceline resume` cannot restart a function, so save no checkpoints.
         job = replace(job, checkpoint_every=NEVER)
@@ -153,7 +153,8 @@ def run_local(
         )
         exit_stack.callback(_wait_or_kill, forkserver)
         exit_stack.callback(channel.close)
-        exit_stack.enter_context(forward_ctrl_z(forkserver.pid))
+        if CAN_FORK:
+            exit_stack.enter_context(forward_ctrl_z(forkserver.pid))
         with write_errors_as_host_error(directory):
             # Set up the run's files now, while the process that forks workers is still importing torch.
             reporter = RunReporter(job, config, directory, argv, records, documents)
@@ -226,16 +227,19 @@ def python_hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
 
 def _start_forkserver(
     threads: int, hash_seed: str, modules: Sequence[str], variables: Sequence[str]
-) -> tuple[ChildProcess, Channel]:
+) -> tuple[ChildProcess, ProcessChannel]:
     """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it.
     ``variables``: the items of ``--env``."""
     env = os.environ | assigned_variables(variables)
     env |= {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
     env["OMP_PROC_BIND"] = "false"  # else libgomp ties the forkserver to one core, which all workers would share
     env |= allocator.malloc_environment(env)
+    if not CAN_FORK:
+        spawner = Spawner(env, modules)
+        return spawner, spawner
     if (spare := take_spare_forkserver(env)) is not None:
         return spare[0], Channel(spare[1])
-    launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+    launcher_socket, child_socket = socket.socketpair()
     with child_socket:
         process = subprocess.Popen(
             python_call_command(

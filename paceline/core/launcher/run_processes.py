@@ -5,17 +5,31 @@ from __future__ import annotations
 import contextlib
 import os
 import selectors
-import signal
 import socket
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Protocol
 
 from paceline.core.launcher.watchdog import ProcessKey
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.protocol import messages
+from paceline.system.file_io import open_file
+from paceline.system.processes import kill_process, send_signal
 
 FORKSERVER_KEY: ProcessKey = ("zygote", 0)
+
+
+class ProcessChannel(Protocol):
+    """A ``Channel``, or the ``Spawner`` that stands in for the forkserver."""
+
+    def fileno(self) -> int: ...
+
+    def send(self, message: messages.AnyMessage, descriptors: tuple[int, ...] = ()) -> None: ...
+
+    def receive_available(self) -> list[tuple[messages.AnyMessage, tuple[int, ...]]]: ...
+
+    def close(self) -> None: ...
 
 
 class RunProcesses:
@@ -25,7 +39,7 @@ class RunProcesses:
 
     def __init__(
         self,
-        forkserver: Channel,
+        forkserver: ProcessChannel,
         log_directory: Path,
         encoded_config: bytes,
         descriptors: tuple[int, ...],
@@ -38,7 +52,7 @@ class RunProcesses:
         self.live_pid_by_process: dict[ProcessKey, int] = {}  # (role, rank) -> process ID
         self._kill_deadline_s: float | None = None
         self._processes_to_kill = set[ProcessKey]()  # killed as soon as they are forked
-        self._channel_by_process: dict[ProcessKey, Channel] = {}
+        self._channel_by_process: dict[ProcessKey, ProcessChannel] = {}
         self._selector = selectors.DefaultSelector()
         self._register_channel(FORKSERVER_KEY, forkserver)
 
@@ -50,9 +64,7 @@ class RunProcesses:
 
     def fork(self, role: str, rank: int) -> None:
         self.num_pending_forks += 1
-        log = os.open(
-            self._log_directory / f"{role}-{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666
-        )
+        log = open_file(self._log_directory / f"{role}-{rank}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
         run_state, *payload = self._inherited_fds
         self.send(
             FORKSERVER_KEY, messages.ForkProcess(role, rank, self.encoded_process_config), (run_state, log, *payload)
@@ -62,7 +74,7 @@ class RunProcesses:
     def register_forked_process(self, role: str, rank: int, pid: int, fd: int) -> None:
         """Registers a new process. ``fd``: the launcher's end of the socket to this process;
         ``unregister_exited_process`` closes it."""
-        self._register_channel((role, rank), Channel(socket.socket(fileno=fd)))
+        self._register_channel((role, rank), Channel(socket.socket(fileno=fd), pid))
         self.live_pid_by_process[role, rank] = pid
         self.num_pending_forks -= 1
         if (role, rank) in self._processes_to_kill:
@@ -80,7 +92,7 @@ class RunProcesses:
 
     # --- messages ---
 
-    def _register_channel(self, process_key: ProcessKey, channel: Channel) -> None:
+    def _register_channel(self, process_key: ProcessKey, channel: ProcessChannel) -> None:
         self._channel_by_process[process_key] = channel
         self._selector.register(channel, selectors.EVENT_READ, process_key)
 
@@ -138,10 +150,7 @@ class RunProcesses:
             for (role, rank), pid in self.live_pid_by_process.items()
             if role == "worker" and script_signal_masks[rank] >> signum & 1
         ]
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signum)
-        return bool(pids)
+        return sum(send_signal(pid, signum) for pid in pids) > 0
 
     def set_kill_deadline(self, timeout_s: float) -> None:
         """Schedules all processes to be killed ``timeout_s`` from now, unless an earlier deadline is set."""
@@ -163,5 +172,4 @@ class RunProcesses:
         if (role, rank) not in self.live_pid_by_process:
             self._processes_to_kill.add((role, rank))
             return
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(self.live_pid_by_process[role, rank], signal.SIGKILL)
+        kill_process(self.live_pid_by_process[role, rank])

@@ -13,7 +13,7 @@ from pathlib import Path
 from paceline.core.launcher.watchdog import ProcessKey
 from paceline.core.memory.run_state import AWAITS_PEERS, RunState
 from paceline.protocol.stop_deadline import StopDeadline, StopDecision, StopProgress
-from paceline.system.process_stats import ProcessActivity, measure_activity
+from paceline.system.process_stats import PROC, ProcessActivity, measure_activity
 
 _POLL_INTERVAL_S = 2.0  # long enough for a report of each remote worker
 
@@ -26,7 +26,7 @@ class _ProcessReading:
 
 
 class StopMonitor:
-    def __init__(self, run_state: RunState, hang_timeout_s: float, proc: Path = Path("/proc")) -> None:
+    def __init__(self, run_state: RunState, hang_timeout_s: float, proc: Path = PROC) -> None:
         self._run_state = run_state
         self._hang_timeout_s = hang_timeout_s
         self._procfs_path = proc

@@ -17,7 +17,7 @@ from paceline.core.memory.run_state import AWAITS_PARTY, AWAITS_PEERS, AWAITS_ST
 from paceline.events import LongWait
 from paceline.protocol import messages
 from paceline.protocol.sync_steps import EXITED
-from paceline.system.process_stats import ProcessActivity, measure_activity, process_state, stopped_child_name
+from paceline.system.process_stats import PROC, ProcessActivity, measure_activity, process_state, stopped_child_name
 
 STOPPED_TIMEOUT_S = 1.0
 IDLE_WARNING_S = 30.0  # warn the user when a process that others wait for has been idle this long
@@ -56,7 +56,7 @@ class HangDetector:
         run_state: RunState,
         hang_timeout_s: float,
         warn: Callable[[str, str, int], None] = lambda text, role, rank: None,
-        proc: Path = Path("/proc"),
+        proc: Path = PROC,
     ) -> None:
         self._run_state = run_state
         self._hang_timeout_s = hang_timeout_s

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from paceline.errors import HostError
+from paceline.system.operating_system import COMPILER_FIX
 
 _HAS_STRONG_MEMORY_ORDER = platform.machine() in ("x86_64", "AMD64")
 _WORD_BYTES = 8
@@ -70,8 +71,7 @@ def _load_library() -> ctypes.PyDLL:
         raise HostError(
             f"several workers need the compiled part of paceline on {platform.machine()}, and it is missing",
             why="this CPU may reorder what a process writes to shared memory",
-            fix="install a C compiler: apt-get install gcc libc6-dev; then, in the source directory of paceline: "
-            "pip install --force-reinstall .",
+            fix=COMPILER_FIX or "use Python for x86-64",
         ) from None
     library.paceline_load.argtypes = [ctypes.c_void_p]
     library.paceline_load.restype = ctypes.c_uint64

@@ -1,4 +1,4 @@
-"""Sends messages and file descriptors over a Unix socket.
+"""Sends messages and file descriptors to another process of this machine.
 
 A message of more than 32 KB is written to a memfd, whose descriptor is sent in a ``OversizedMessageStub``. So a sender
 does not have to wait for a slow reader.
@@ -6,8 +6,6 @@ does not have to wait for a slow reader.
 
 from __future__ import annotations
 
-import array
-import contextlib
 import os
 import socket
 import threading
@@ -15,10 +13,10 @@ from collections import deque
 
 from paceline.protocol import messages
 from paceline.protocol.frame import MAX_BODY_BYTES, FrameDecoder, FrameError, decode, encode
+from paceline.system.descriptor_socket import DescriptorSocket, socket_pair
+from paceline.system.file_io import read_at
 from paceline.system.system_calls import memfd_create
 
-_RECV_BYTES = 1 << 16
-_MAX_DESCRIPTORS = 17  # 16 for a message, and one for the memfd of a long message
 _MAX_INLINE_BYTES = 1 << 15
 
 
@@ -27,10 +25,14 @@ class ChannelClosedError(Exception):
 
 
 class Channel:
-    """One end of a connection for messages. Any thread may send; only one thread at a time may receive."""
+    """One end of a connection for messages. Any thread may send; only one thread at a time may receive.
 
-    def __init__(self, sock: socket.socket) -> None:
+    ``peer_pid``: the process at the other end, which some systems need for sending descriptors.
+    """
+
+    def __init__(self, sock: socket.socket, peer_pid: int = 0) -> None:
         self._sock = sock
+        self._connection = DescriptorSocket(sock, peer_pid)
         self._send_lock = threading.RLock()  # a signal handler may send too
         self._decoder = FrameDecoder()
         self._received_messages: deque[tuple[messages.AnyMessage, int]] = deque()
@@ -38,11 +40,14 @@ class Channel:
 
     @staticmethod
     def pair() -> tuple[Channel, Channel]:
-        first, second = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        return Channel(first), Channel(second)
+        first, second = socket_pair()
+        return Channel(first, os.getpid()), Channel(second, os.getpid())
 
     def fileno(self) -> int:
         return self._sock.fileno()
+
+    def deliver_before_exit(self) -> None:
+        self._connection.deliver_before_exit()
 
     def close(self) -> None:
         self._sock.close()
@@ -65,14 +70,9 @@ class Channel:
 
     def _send_bytes(self, data: bytes, descriptors: tuple[int, ...]) -> None:
         try:
-            sent = 0
             with self._send_lock:
-                if descriptors:
-                    rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))
-                    sent = self._sock.sendmsg([data], [rights])
-                if sent < len(data):
-                    self._sock.sendall(memoryview(data)[sent:])
-        except (BrokenPipeError, ConnectionResetError):
+                self._connection.send(data, descriptors)
+        except ConnectionError:
             raise ChannelClosedError("the peer is gone") from None
 
     def receive(self) -> tuple[messages.AnyMessage, tuple[int, ...]]:
@@ -86,8 +86,7 @@ class Channel:
         """Returns the messages that have arrived completely, after at most one read. Never blocks. Raises
         ChannelClosedError."""
         if not self._received_messages:
-            with contextlib.suppress(BlockingIOError):
-                self._read_socket(socket.MSG_DONTWAIT)
+            self._read_socket(wait=False)
         return [self._pop_message() for _ in range(len(self._received_messages))]
 
     def _pop_message(self) -> tuple[messages.AnyMessage, tuple[int, ...]]:
@@ -99,18 +98,12 @@ class Channel:
             return _read_long_message(message, descriptors), descriptors[1:]
         return message, descriptors
 
-    def _read_socket(self, flags: int = 0) -> None:
-        space = socket.CMSG_SPACE(_MAX_DESCRIPTORS * 4)
+    def _read_socket(self, *, wait: bool = True) -> None:
         try:
-            data, ancillary, _, _ = self._sock.recvmsg(_RECV_BYTES, space, socket.MSG_CMSG_CLOEXEC | flags)
-        except ConnectionResetError:
-            data = b""
-            ancillary = []
-        for level, kind, payload in ancillary:
-            if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-                self._received_fds.extend(array.array("i", payload[: len(payload) // 4 * 4]))
-        if not data:
-            raise ChannelClosedError("the peer has closed the channel")
+            data, descriptors = self._connection.receive(wait=wait)
+        except ConnectionError:
+            raise ChannelClosedError("the peer has closed the channel") from None
+        self._received_fds.extend(descriptors)
         self._received_messages.extend(self._decoder.feed(data))
 
 
@@ -119,7 +112,7 @@ def _read_long_message(header: messages.OversizedMessageStub, descriptors: tuple
     if not descriptors or header.size_bytes > 2 * MAX_BODY_BYTES:
         raise FrameError(f"invalid long message: {header.size_bytes} bytes, {len(descriptors)} file descriptors")
     try:
-        frame = os.pread(descriptors[0], header.size_bytes, 0)
+        frame = read_at(descriptors[0], header.size_bytes, 0)
     finally:
         os.close(descriptors[0])
     content, count = decode(frame)

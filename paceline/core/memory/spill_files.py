@@ -9,7 +9,6 @@ import ctypes
 import errno
 import mmap
 import os
-import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +17,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 import torch
 
+from paceline.system.file_io import free_disk_bytes
 from paceline.system.host_limits import page_cache_capacity_bytes
+from paceline.system.nameless_files import open_linkable_file
 from paceline.system.offloading import disk_temp_directory
 
 if TYPE_CHECKING:
@@ -90,13 +91,12 @@ def spill(tensors: Sequence[torch.Tensor]) -> int:
 def write_unnamed_file(directory: Path, chunks: Iterable[bytes | memoryview], size_bytes: int) -> int:
     """Writes about ``size_bytes`` to a new file on the disk of ``directory``, and returns its descriptor. Raises
     OSError."""
-    disk = os.statvfs(directory)
-    if disk.f_blocks and size_bytes > disk.f_bavail * disk.f_frsize:  # 0 blocks: unknown free space
+    if size_bytes > free_disk_bytes(directory):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     # The kernel cannot free a page before it is on disk, and cgroup version 1 does not slow down a writer.
     should_sync = 4 * size_bytes > page_cache_capacity_bytes()
     unsynced_bytes = 0
-    fd = _open_unnamed_file(directory)
+    fd = open_linkable_file(directory)
     try:
         for chunk in chunks:
             rest = memoryview(chunk)
@@ -110,14 +110,6 @@ def write_unnamed_file(directory: Path, chunks: Iterable[bytes | memoryview], si
         os.close(fd)
         raise
     return fd
-
-
-def _open_unnamed_file(directory: Path) -> int:
-    """Prefers a file that can get a name later, which ``tempfile`` forbids by O_EXCL (CPython 3.11)."""
-    with suppress(OSError, AttributeError):  # NFS and macOS have no O_TMPFILE
-        return os.open(directory, os.O_TMPFILE | os.O_RDWR, 0o666)
-    with tempfile.TemporaryFile(dir=directory) as file:
-        return os.dup(file.fileno())
 
 
 def iter_tensor_bytes(tensor: torch.Tensor) -> Iterator[memoryview]:

@@ -22,6 +22,7 @@ from torch._subclasses import FakeTensor
 from paceline.core.params.c_calls import address_of, is_c_array
 from paceline.errors import ConfigError
 from paceline.protocol.partition import ALIGN, padded_size
+from paceline.system.system_calls import libc
 
 ACTIVE_ROWS_ATTRIBUTE = "_paceline_window"  # name of the attribute that marks the weight of a ``paceline.Embedding``
 DTYPES_BY_NAME = {
@@ -180,7 +181,7 @@ def checksum(tensor: torch.Tensor) -> int:
 @cache
 def load_memcmp() -> Callable[[int, int, int], int]:
     """Returns C's memcmp. Cached, since looking up the symbol takes longer than comparing 100 KB."""
-    compare = ctypes.CDLL(None).memcmp
+    compare = libc()["memcmp"]
     compare.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
     return compare
 

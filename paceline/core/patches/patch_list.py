@@ -117,6 +117,11 @@ LOADER_PROCESS_INFO = Patch(
 
 # --- files ---
 
+PATH_CHECKS = Patch(
+    *_in_each("os.path", "exists lexists isfile isdir"),
+    when="in each worker on Windows, from Python 3.12 on",
+    why="these functions call os.stat, as on other systems, so the patches of os.stat see them",
+)
 REMOTE_LOOKUPS = Patch(
     *_in_each("os", "stat lstat listdir scandir"),
     when=_ON_SEVERAL_MACHINES,

@@ -26,6 +26,7 @@ from paceline.protocol.stream_log import (
     StreamLogEntry,
     StreamOpened,
 )
+from paceline.system.file_io import open_file
 
 _DIRECTORY = "streams"
 _CHANGED_STREAM_REASON = "the rest of this epoch repeats some samples, and leaves out others"
@@ -35,7 +36,7 @@ _decoder = msgspec.json.Decoder[StreamLogEntry](StreamLogEntry)
 
 def read_log_text(directory: Path, loader: int, epoch: int) -> str:
     try:
-        return _log_path(directory, loader, epoch).read_text()
+        return _log_path(directory, loader, epoch).read_text(encoding="utf-8")
     except FileNotFoundError:
         return ""
 
@@ -192,7 +193,7 @@ class StreamLog:
             if not self._path.parent.exists():
                 self._path.parent.mkdir()
             # Open the log by descriptor, so that ``file_write_tracker.py`` does not count it as written by the script.
-            with os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o666), "a+b") as file:
+            with os.fdopen(open_file(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND), "a+b") as file:
                 file.seek(self._size_bytes)
                 text = file.read()
                 text = text[: text.rfind(b"\n") + 1]  # a kill or a full disk may have cut the last line

@@ -18,6 +18,9 @@ from paceline.config import Job
 from paceline.core.process.entrypoint import MODULE_FLAG, LaunchedFunction, Script
 from paceline.core.process.referenced_files import MAX_FILE_BYTES, SETTINGS_SUFFIXES, find_referenced_files
 from paceline.core.process.script_source import find_script_file
+from paceline.system.file_clock import change_time_ns
+from paceline.system.file_io import open_file, read_at
+from paceline.system.paths import abspath, getcwd, join_path, relpath, with_slashes
 
 SNAPSHOT_DOCUMENT = "script"  # each checkpoint stores the snapshot (without file contents) in script.json
 # Suffixes of the files that decide what a script does; other files count as data.
@@ -39,7 +42,7 @@ class FileSnapshot(msgspec.Struct, frozen=True):
 
     def path_relative_to_script(self, path: str) -> str:
         """Returns a file's path relative to the script. This relative path is the same on all hosts."""
-        return os.path.relpath(path, os.path.dirname(self.script))
+        return relpath(path, os.path.dirname(self.script))
 
     def marker_path(self, directory: Path, kind: str, path: str) -> Path:
         """Returns the path of an empty marker file in the run's ``directory``. The marker records a fact about the file
@@ -96,12 +99,12 @@ def take_file_snapshot(program: Script | LaunchedFunction) -> FileSnapshot:
     taken_ns = time.time_ns()
     if main is None:
         return FileSnapshot()
-    files = {str(path): content for path, content in find_referenced_files(script, main).items()}
+    files = {with_slashes(path): content for path, content in find_referenced_files(script, main).items()}
     contents = {path: content for path, content in files.items() if content is not None}
     return FileSnapshot(
-        script=os.path.abspath(main),
+        script=abspath(main),
         args=script.args,
-        directory=os.getcwd(),
+        directory=getcwd(),
         taken_ns=taken_ns,
         hashes={path: hash_bytes(content) for path, content in contents.items()},
         data_hashes={path: hash_file(path) for path in files if path not in contents},
@@ -115,12 +118,12 @@ def job_fingerprint(files: FileSnapshot) -> dict[str, str]:
 
     Leaves out JSON files and other directories' settings files: scripts often write these themselves.
     """
-    named = {os.path.abspath(os.path.join(files.directory, word.rpartition("=")[2])) for word in files.args}
+    named = {abspath(join_path(files.directory, word.rpartition("=")[2])) for word in files.args}
     fingerprint = {name: os.environ[name] for name in ("SLURM_ARRAY_TASK_ID",) if name in os.environ}
     for path, digest in files.hashes.items():
         name = files.path_relative_to_script(path)
         is_settings = path.endswith(SETTINGS_SUFFIXES) and not path.endswith(".json")
-        if path == files.script or path.endswith(".py") or (is_settings and (os.sep not in name or path in named)):
+        if path == files.script or path.endswith(".py") or (is_settings and ("/" not in name or path in named)):
             fingerprint[name] = digest
     return fingerprint
 
@@ -153,11 +156,11 @@ def hash_file(path: str) -> str:
     """Returns a file's hash, or "" if it cannot be read. For a large file, hashes only the size and the first
     MAX_FILE_BYTES."""
     with suppress(OSError):
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = open_file(path, os.O_RDONLY, wait_for_pipe=False)
         try:
             size_bytes = os.fstat(descriptor).st_size
             return hash_bytes(
-                os.pread(descriptor, MAX_FILE_BYTES, 0) + (b"%d" % size_bytes) * (size_bytes > MAX_FILE_BYTES)
+                read_at(descriptor, MAX_FILE_BYTES, 0) + (b"%d" % size_bytes) * (size_bytes > MAX_FILE_BYTES)
             )
         finally:
             os.close(descriptor)
@@ -189,14 +192,14 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
         if path == old.script or (name not in unmatched and path in hashes):
             name = new.path_relative_to_script(new.script if path == old.script else path)
         # The new snapshot may lack a file just because the script no longer mentions it, so fall back to the disk.
-        new_path = unmatched.pop(name, os.path.join(os.path.dirname(new.script), name))
+        new_path = unmatched.pop(name, join_path(os.path.dirname(new.script), name))
         is_output = _output_marker(old, directory, path).exists() and not _changed_after(new_path, run_end_ns)
         if path in old.hashes and not (is_output or old.marker_path(directory, WRITTEN_MARKER, path).exists()):
             new_hash = hashes.get(new_path) or hash_file(new_path)
             if not matches_stored_hash(new_hash, old_hash):
                 (changes.edited if new_hash else changes.removed).append(name)
     for name, path in unmatched.items():
-        old_path = os.path.join(os.path.dirname(old.script), name)
+        old_path = join_path(os.path.dirname(old.script), name)
         if (
             name.endswith(PROGRAM_SUFFIXES)
             and not old.marker_path(directory, WRITTEN_MARKER, old_path).exists()
@@ -230,5 +233,5 @@ def _last_event_ns(snapshot: FileSnapshot, directory: Path) -> int:
 
 def _changed_after(path: str, time_ns: int) -> bool:
     with suppress(OSError):
-        return os.stat(path).st_ctime_ns > time_ns
+        return change_time_ns(os.stat(path)) > time_ns
     return False

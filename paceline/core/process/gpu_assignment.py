@@ -23,7 +23,7 @@ def assign_gpu(local_rank: int, script: str = "", args: Sequence[str] = ()) -> N
     """
     with suppress(OSError):
         file = Path(args[0].replace(".", os.sep) + ".py" if script == MODULE_FLAG else script)
-        if "LOCAL_RANK" in file.read_text(errors="replace"):
+        if "LOCAL_RANK" in file.read_text(encoding="utf-8", errors="replace"):
             os.environ["LOCAL_RANK"] = str(local_rank)
     # torch calls ``_set_cuda_device`` when the script first uses CUDA. Counting GPUs now would make CUDA unusable in
     # processes that are forked later.

@@ -15,6 +15,10 @@ from functools import lru_cache
 from pathlib import Path
 
 from paceline.core.process.machine_directories import cache_home, find_roots, hugging_face_home
+from paceline.protocol.drives import without_drive
+from paceline.system.file_clock import change_time_ns
+from paceline.system.file_io import open_file, read_at
+from paceline.system.paths import abspath, getcwd, join_path, realpath, relpath, with_slashes
 from paceline.system.process_stats import TimeBudget
 
 CHECK_THREAD_NAME = "paceline-inputs"
@@ -22,6 +26,7 @@ MAX_FULLY_HASHED_BYTES = 16 << 20
 _NUM_SAMPLED_BLOCKS = 64
 _BLOCK_BYTES = 16 << 10
 _SYSTEM_DIRECTORIES = "/dev /proc /run /sys /etc /lib /lib64 /usr/lib /usr/lib64 /usr/share /var/run /var/cache"
+_PYTHON_DIRECTORIES = ("lib", "share", "ssl", "Lib", "Library", "DLLs")
 # Code, logs, hidden directories and the files of tools. Modules are the job of ``file_snapshot.py``.
 _IGNORED_NAME_PATTERN = re.compile(
     r"\.(py[ci]?|so[.\d]*|log|out|lock|pid)$|(^|/)\.(?!\./|env[^/]*$)|(-packages|\.(egg|dist)-info)/|torchinductor"
@@ -31,6 +36,7 @@ _MACHINE_VARIABLE_PATTERN = re.compile(
     r"|LANG(UAGE)?|TZ|TE?MP(DIR)?|SCRATCH|VIRTUAL_ENV|TMUX|JOB_COMPLETION_INDEX|(HF|TORCH|CUDA)_HOME|(?i:\w+_proxy)"
     r"|((LOCAL|GLOBAL|GROUP|ROLE|NODE|MACHINE|WORKER)_)?(RANK|WORLD_SIZE)|(NODE|POD|ROLE)_(NAME|IP|ID)|PYTHON\w*"
     r"|\w+_(VISIBLE_DEVICES|NUM_THREADS|CACHE_DIR|OFFLINE)|(HF|HUGGINGFACE|TRANSFORMERS)\w*_CACHE"
+    r"|APPDATA|LOCALAPPDATA|USERPROFILE|HOME(DRIVE|PATH)|COMPUTERNAME|COMSPEC|PATHEXT|SYSTEM(ROOT|DRIVE)|WINDIR|OS"
     r"|(_?PACELINE|MASTER|TORCHELASTIC|PET|SLURMD?|OMPI|PMIX?|RAY|KUBERNETES|NCCL|GLOO|SSH|XDG|LC|LD|CONDA)_\w+"
 )
 _DISTRIBUTION_PATTERN = re.compile(r"([^-]+)-([^-+]+).*\.(?:dist|egg)-info")  # without a build's name, such as +cpu
@@ -43,11 +49,11 @@ class MachinePaths:
     """
 
     def __init__(self, first_directory: str, run_directory: str) -> None:
-        self.directory = os.getcwd()
-        self._home = os.path.expanduser("~")
+        self.directory = getcwd()
+        self._home = with_slashes(os.path.expanduser("~"))
         # A host may run in a copy, which has each of the first machine's files at its path below this root.
-        is_copy = first_directory and self.directory.endswith(first_directory)
-        self._copy_root = self.directory.removesuffix(first_directory) if is_copy else ""
+        suffix = without_drive(first_directory)
+        self._copy_root = self.directory.removesuffix(suffix) if suffix and self.directory.endswith(suffix) else ""
         roots = find_roots()
         self._root_by_prefix = {
             "$HF_HUB_CACHE/": roots["hub"],
@@ -57,19 +63,21 @@ class MachinePaths:
             "": self.directory,
         }
         ignored = [*_SYSTEM_DIRECTORIES.split(), cache_home(), hugging_face_home(), roots["datasets"]]
-        ignored += [f"{prefix}/{name}" for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "share", "ssl")]
-        ignored.append(os.path.abspath(run_directory))
+        ignored += [join_path(prefix, name) for prefix in (sys.prefix, sys.base_prefix) for name in _PYTHON_DIRECTORIES]
+        ignored.append(abspath(run_directory))
         prefixes = {"": "/", **dict.fromkeys(ignored)} | {root: key for key, root in self._root_by_prefix.items()}
         self._roots = [(f"{root.rstrip('/')}/", prefixes[root]) for root in sorted(prefixes, key=len, reverse=True)]
 
     def to_portable_name(self, file: str) -> str:
         """Returns the name for a path that the script uses; "" for a file of the machine, or of a tool."""
-        path = os.path.abspath(file)
-        root, prefix = next(pair for pair in self._roots if path.startswith(pair[0]))
+        path = abspath(file)
+        root, prefix = next((pair for pair in self._roots if path.startswith(pair[0])), (path[:3], "/"))  # or a drive
         if prefix is None:
             return ""
-        is_relative = prefix in ("/", "~/") and (not os.path.isabs(file) or file.startswith(f"{self.directory}/"))
-        name = os.path.relpath(path, self.directory) if is_relative else prefix + path.removeprefix(root)
+        is_relative = prefix in ("/", "~/") and (
+            not os.path.isabs(file) or with_slashes(file).startswith(f"{self.directory}/")
+        )
+        name = relpath(path, self.directory) if is_relative else prefix + path.removeprefix(root)
         return "" if _IGNORED_NAME_PATTERN.search(name) or not name.isprintable() else name
 
     def find_file(self, name: str) -> str:
@@ -91,9 +99,9 @@ def is_machine_variable(name: str) -> bool:
 def fingerprint_file(path: str) -> tuple[str, int] | None:
     """Returns a regular file's checksum and time of modification in ns. Uses only ``lstat`` on any other path."""
     with suppress(OSError, ValueError):
-        path = os.path.realpath(path)
+        path = realpath(path)
         if stat.S_ISREG((status := os.lstat(path)).st_mode):
-            return _checksum_file(path, status.st_size, status.st_ctime_ns), status.st_mtime_ns
+            return _checksum_file(path, status.st_size, change_time_ns(status)), status.st_mtime_ns
     return None
 
 
@@ -106,10 +114,10 @@ def _checksum_file(path: str, size_bytes: int, ctime_ns: int) -> str:
         block_bytes *= count
         offsets = [*range(0, size_bytes, block_bytes)]
     checksum = 0
-    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    descriptor = open_file(path, os.O_RDONLY, wait_for_pipe=False)
     try:
         for offset in offsets:
-            checksum = zlib.crc32(os.pread(descriptor, block_bytes, offset), checksum)
+            checksum = zlib.crc32(read_at(descriptor, block_bytes, offset), checksum)
     finally:
         os.close(descriptor)
     return f"{size_bytes}-{checksum:x}"
@@ -136,7 +144,7 @@ def find_package_versions(modules: set[str] | None = None) -> dict[str, str]:
 @lru_cache(4096)
 def _list_top_level_modules(metadata: str) -> set[str]:
     file = next(filter(os.path.lexists, (f"{metadata}/top_level.txt", f"{metadata}/RECORD")), os.devnull)
-    return set(re.findall(r"\n(\w+)", "\n" + Path(file).read_text(errors="replace")))
+    return set(re.findall(r"\n(\w+)", "\n" + Path(file).read_text(encoding="utf-8", errors="replace")))
 
 
 def run_with_time_limit(steps: Callable[[], Iterator[None]], timeout_s: float) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import platform
-import re
 import sys
 import time
 from collections import Counter
@@ -31,7 +30,9 @@ from paceline.core.process.input_fingerprints import (
 from paceline.core.process.source_inputs import SourceInputs
 from paceline.core.process.user_traceback import is_called_by_script, is_user_file
 from paceline.protocol.messages import MAX_INPUTS, InputFingerprints, InputsRead
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
+from paceline.system.paths import abspath, join_path, realpath, relpath
+from paceline.system.process_memory import mapped_file_paths
 from paceline.system.process_stats import process_start_time_ns
 
 _TIMEOUT_S = 0.25  # for one report; the next one continues from the cached results
@@ -104,7 +105,7 @@ class InputRecorder:
             has_room = self._num_files_by_suffix[suffix] < _MAX_FILES_PER_SUFFIX and len(self.path_by_name) < MAX_INPUTS
             if name and name not in self.path_by_name and self._is_recording and has_room and os.path.lexists(file):
                 self._num_files_by_suffix[suffix] += 1
-                self.path_by_name[name] = os.path.abspath(file)
+                self.path_by_name[name] = abspath(file)
             return name in self.path_by_name
         return False
 
@@ -138,7 +139,7 @@ class InputRecorder:
 
         run_with_time_limit(collect, _TIMEOUT_S)
         copy = InputFingerprints(dict(found.files), dict(found.variables), dict(found.packages))
-        edited = [os.path.relpath(path, self._paths.directory) for path in self._edited_files or ()]
+        edited = [relpath(path, self._paths.directory) for path in self._edited_files or ()]
         # A JSON file that the script only names may be an earlier output.
         edited = [n for n in edited if n in copy.files or (n.endswith(PROGRAM_SUFFIXES) and not n.endswith(".json"))]
         return InputsRead(host_id(), platform.node(), sys.executable, salt, copy, [*recent_files], edited[:MAX_INPUTS])
@@ -154,13 +155,13 @@ class InputRecorder:
 
     def _list_files(self) -> list[tuple[str, str]]:
         """Adds the files that native code may have read, and returns all names and paths, small files first."""
-        mapped = re.findall(r" (/.*)", Path("/proc/self/maps").read_text(errors="replace"))
+        mapped = mapped_file_paths()
         for file in dict.fromkeys((*self._source.find_files(), *mapped)):
             if self._paths.to_portable_name(file) not in self._replaced_names:
                 self.add_file(file)
         name_by_path = dict[str, str]()
         for name, path in [*self.path_by_name.items()]:
-            name_by_path.setdefault(os.path.realpath(path), name)
+            name_by_path.setdefault(realpath(path), name)
         files = [(name, path) for path, name in name_by_path.items() if name not in self._reported_names]
         return sorted(files, key=lambda file: _size_in_mb(file[1]))
 
@@ -171,7 +172,7 @@ class InputRecorder:
         remaining_bytes = _MAX_SOURCE_BYTES
         for key in snapshot.hashes:  # the script comes first, then its imports
             if key.endswith(".py") or key == snapshot.script:
-                path = os.path.join(self._paths.directory, os.path.relpath(key, snapshot.directory))
+                path = join_path(self._paths.directory, relpath(key, snapshot.directory))
                 with suppress(OSError):
                     content = snapshot.contents[key] if key in snapshot.contents else Path(path).read_bytes()
                     if len(content) <= remaining_bytes:

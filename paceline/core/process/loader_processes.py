@@ -7,25 +7,19 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import threading
-import time
 import weakref
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
-from multiprocessing.connection import wait
 from typing import Any
 
-import psutil
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter
 
 from paceline.core.patches import patch_list
 from paceline.core.process import file_sharing
 from paceline.core.process.worker_signals import blocked_job_signals, shield_from_job_signals
-from paceline.system.system_calls import pidfd_open
-
-_POLL_INTERVAL_S = 0.2
+from paceline.system.processes import exit_with_process
 
 
 def shield_loaders_from_sigterm() -> None:
@@ -58,32 +52,6 @@ def _init_loader_process(
         share_files()
     if user_init_fn is not None:
         user_init_fn(worker_id)
-
-
-def exit_with_process(pid: int) -> None:
-    """Exits this process when process ``pid`` ends. PR_SET_PDEATHSIG is unsuitable: it fires when the forking thread
-    ends, and a script may train each epoch in a new thread.
-    """
-    wait_for_exit: Callable[[], object]
-    try:
-        wait_for_exit = partial(wait, [pidfd_open(pid)])
-    except ProcessLookupError:
-        os._exit(1)
-    except OSError:  # Linux before 5.3, or a sandbox that refuses the call
-        wait_for_exit = partial(_poll_until_exit, pid)
-
-    def watch() -> None:
-        wait_for_exit()
-        os._exit(1)
-
-    threading.Thread(target=watch, daemon=True).start()
-
-
-def _poll_until_exit(pid: int) -> None:
-    with suppress(psutil.NoSuchProcess):
-        process = psutil.Process(pid)
-        while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-            time.sleep(_POLL_INTERVAL_S)
 
 
 def _kill_loader_process(iterator_ref: weakref.ref[Any], process: Any) -> None:

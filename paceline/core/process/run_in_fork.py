@@ -29,11 +29,11 @@ from typing import NoReturn, Protocol, TypeVar
 import torch
 
 from paceline.core.memory.channel import ChannelClosedError
-from paceline.core.process.loader_processes import exit_with_process
 from paceline.core.process.worker_signals import shield_from_job_signals
 from paceline.errors import ConfigError
 from paceline.system.prctl import die_with_parent
 from paceline.system.process_stats import measure_activity
+from paceline.system.processes import exit_with_process
 from paceline.system.system_calls import memfd_create
 from paceline.system.unshare_resources import reopen_files_privately, unshare_resources
 
@@ -263,7 +263,7 @@ def _fork(tie_to_parent: Callable[[int], None]) -> int:
 
 def _raise_oom_score() -> None:
     """Makes the kernel kill this process first if memory runs short."""
-    (_PROC_DIRECTORY / "self/oom_score_adj").write_text("1000")
+    (_PROC_DIRECTORY / "self/oom_score_adj").write_text("1000", encoding="utf-8")
 
 
 def _kill_and_reap(pid: int) -> None:
@@ -295,7 +295,8 @@ def prepare_threads_for_fork() -> int:
     child. Returns 1 if the pool cannot be stopped, because the child would wait forever for the parent's threads.
     LLVM's OpenMP, which conda's torch uses, restarts its threads by itself."""
     libraries = [
-        ctypes.CDLL(path) for path in set(_LIBGOMP_PATTERN.findall((_PROC_DIRECTORY / "self/maps").read_text()))
+        ctypes.CDLL(path)
+        for path in set(_LIBGOMP_PATTERN.findall((_PROC_DIRECTORY / "self/maps").read_text(encoding="utf-8")))
     ]
     paused = [
         hasattr(library, "omp_pause_resource_all") and library.omp_pause_resource_all(2) == 0 for library in libraries

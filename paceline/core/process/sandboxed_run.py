@@ -19,7 +19,9 @@ from functools import cache
 from pathlib import Path
 
 from paceline.errors import HostError
+from paceline.system import linux_features
 from paceline.system.filesystem_sandbox import copy_directory_into_sandbox, mount_overlays, restrict_writes
+from paceline.system.linux_features import LinuxFeature
 from paceline.system.spawn import python_call_command
 
 OVERLAY_MODE = "overlay"
@@ -87,6 +89,7 @@ def describe_sandbox() -> str:
 @cache
 def _detect_sandbox_mode() -> str:
     """Returns OVERLAY_MODE or COPY_MODE, the first that works on this host. Raises HostError if neither works."""
+    linux_features.require(LinuxFeature.TRIALS)
     command = python_call_command(__name__, "enter_sandbox")
     for mode in (OVERLAY_MODE, COPY_MODE):
         with _sandbox_environment(mode):

@@ -36,6 +36,8 @@ from paceline.core.process.input_fingerprints import CHECK_THREAD_NAME
 from paceline.core.process.referenced_files import MAX_FILE_BYTES, MAX_TOTAL_BYTES
 from paceline.core.process.user_traceback import is_user_file
 from paceline.errors import format_warning
+from paceline.system.file_io import write_at
+from paceline.system.paths import normpath, relpath
 from paceline.system.system_calls import memfd_create
 
 # Kinds of marker: a worker has read the changed file; the user has been notified about the file.
@@ -93,9 +95,7 @@ class SnapshotFileHooks:
         self._snapshot_hash_by_key = snapshot.hashes | snapshot.data_hashes
         # Map each file's paths on this host to its key. The working directory may differ from the snapshot's, as on a
         # remote host.
-        moved = {
-            os.path.join(self._cwd, os.path.relpath(key, snapshot.directory)): key for key in self._snapshot_hash_by_key
-        }
+        moved = {os.path.join(self._cwd, relpath(key, snapshot.directory)): key for key in self._snapshot_hash_by_key}
         self._snapshot_key_by_local_path = {
             _resolve_parent_links(path): key
             for path, key in (*zip(self._snapshot_hash_by_key, self._snapshot_hash_by_key, strict=True), *moved.items())
@@ -345,7 +345,7 @@ class SnapshotFileHooks:
             # The file is not in the snapshot. Warn only if it changed after the run started but before this process
             # started: only then does this process certainly see a different version from the other processes.
             key = self._untracked_file_key(file)
-            if key is None or not (key.endswith(".py") or key.startswith(self._snapshot.directory + os.sep)):
+            if key is None or not (key.endswith(".py") or key.startswith(f"{self._snapshot.directory}/")):
                 return
             is_new = self._snapshot.taken_ns < _original_stat(file).st_mtime_ns < self._process_start_ns
             if not is_new or self._has_marker(WRITTEN_MARKER, os.path.dirname(key)):
@@ -386,14 +386,14 @@ class SnapshotFileHooks:
 
     def _untracked_key(self, file: str) -> str | None:
         path = Path(os.path.abspath(file))
-        relative = os.path.relpath(path, self._cwd)
-        is_hidden = any(part.startswith(".") and part != ".." for part in relative.split(os.sep))
+        relative = relpath(path, self._cwd)
+        is_hidden = any(part.startswith(".") and part != ".." for part in relative.split("/"))
         is_in_run_directory = self._run_directory is not None and path.is_relative_to(self._run_directory)
         if (
             is_hidden or is_in_run_directory or not is_user_file(str(path)) or "torchinductor" in relative
         ):  # torch.compile's cache
             return None
-        return os.path.normpath(os.path.join(self._snapshot.directory, relative))
+        return normpath(os.path.join(self._snapshot.directory, relative))
 
     # --- markers and messages ---
 
@@ -419,7 +419,7 @@ class SnapshotFileHooks:
         return True
 
     def _relative_display_path(self, key: str) -> str:
-        return os.path.relpath(key, self._snapshot.directory)
+        return relpath(key, self._snapshot.directory)
 
     def _notify_user_once_per_file(self, key: str, kind: str, text: str) -> None:
         """Notifies the user once per file and kind. From other threads and DataLoader processes, writes to the log."""
@@ -453,5 +453,5 @@ def _file_stat_signature(path: str) -> tuple[int, int, int] | None:
 
 def _create_memory_file(content: bytes) -> int:
     descriptor = memfd_create("paceline-file")
-    os.pwrite(descriptor, content, 0)
+    write_at(descriptor, content, 0)
     return descriptor

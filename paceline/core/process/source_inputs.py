@@ -18,6 +18,7 @@ from itertools import islice, pairwise, product
 from typing import NamedTuple
 
 from paceline.core.process.script_source import parse_statements
+from paceline.system.paths import abspath
 
 RANK_NAME_PATTERN = re.compile(r"rank$|process_index|is_\w*(main|master)|master_process", re.IGNORECASE)
 _READ_CALL_PATTERN = re.compile(r"read|(?<!down)(?<!up)load|open|scan_|parse_|from|connect|map$|File$|[dD]ataset$")
@@ -109,7 +110,7 @@ class SourceInputs:
         """Yields the paths that all ranks read, and none writes. They may not exist."""
         paths = self.find_accessed_paths()
         for path in dict.fromkeys(paths.read_by_all):
-            if not any(fnmatchcase(f"{os.path.abspath(path)}/", f"{pattern}/*") for pattern in paths.written):
+            if not any(fnmatchcase(f"{abspath(path)}/", f"{pattern}/*") for pattern in paths.written):
                 yield path
 
     def find_accessed_paths(self) -> AccessedPaths:
@@ -122,7 +123,7 @@ class SourceInputs:
                 arguments = [*_receiver(node), *node.args, *(keyword.value for keyword in node.keywords)]
                 paths = [os.path.expanduser(path) for each in arguments for path in self._evaluate(each)]
                 if is_write or any(map(_WRITE_MODE_PATTERN.fullmatch, paths)):
-                    found.written.update(os.path.abspath(path) for path in paths if re.search(r"\w", path))
+                    found.written.update(abspath(path) for path in paths if re.search(r"\w", path))
                     continue
                 if name == "from_pretrained":
                     paths += [*map("/".join, product(paths, ("config.json", "tokenizer.json", "model.safetensors")))]

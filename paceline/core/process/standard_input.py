@@ -8,24 +8,19 @@ from __future__ import annotations
 
 import io
 import os
+import sys
 from collections.abc import Callable
-from contextlib import suppress
 
 from paceline.core.patches import patch_list
-from paceline.system.system_calls import memfd_create, wait_readable
-
-# Windows lacks these modules. The import must not fail there, so that the user sees why workers cannot start.
-with suppress(ImportError):
-    import fcntl
-    import termios
+from paceline.system.file_io import open_file, read_at, write_at
+from paceline.system.file_locks import lock_bytes, unlock_bytes
+from paceline.system.system_calls import memfd_create
+from paceline.system.terminal_io import is_terminal, open_dummy_terminal, wait_for_input
 
 _EOF_FLAG = b"\x01"
 # Offsets of two lock bytes: one is locked while a worker reads new input, the other while worker 0 waits for input.
 _READ_LOCK_OFFSET = 0
 _PROMPT_LOCK_OFFSET = 1
-# The end-of-file character, and how many are queued on a worker's dummy terminal; each read consumes one.
-_CTRL_D = b"\x04"
-_NUM_QUEUED_EOFS = 1000
 _POLL_INTERVAL_S = 0.5
 _POLLS_BEFORE_NOTICE = 4  # number of polls without input after which the user is told that a worker waits for input
 
@@ -33,35 +28,30 @@ _POLLS_BEFORE_NOTICE = 4  # number of polls without input after which the user i
 class SharedStdin:
     """The standard input of ``paceline run``, buffered in shared memory so that every worker can read all of it."""
 
-    def __init__(self) -> None:
-        self._stdin_fd = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 3)
-        self._input_history_fd = memfd_create("paceline-input")
-        # Byte 0 is a flag, set once the input has ended; the input follows it.
-        os.write(self._input_history_fd, b"\x00")
+    def __init__(self, descriptors: tuple[int, ...] = ()) -> None:
+        """``descriptors``: those of another process's object, whose input this one shares."""
+        if not descriptors:
+            stdin_fd = open_file(os.devnull, os.O_RDONLY) if sys.__stdin__ is None else os.dup(0)
+            descriptors = stdin_fd, memfd_create("paceline-input")
+            os.write(descriptors[1], b"\x00")  # byte 0 is a flag, set once the input has ended; the input follows it
+        self.descriptors = descriptors
+        self._stdin_fd, self._input_history_fd = descriptors
 
     def install_in_worker(self, rank: int, is_interrupted: Callable[[], bool], on_waiting: Callable[[], None]) -> None:
         """Sets ``sys.stdin`` of worker ``rank``. The script's subprocesses get no input, but see the terminal's size.
 
         ``on_waiting``: called if this worker waits for input while worker 0 does not; the user then sees no prompt.
         """
-        empty_fd = os.open(os.devnull, os.O_RDONLY)
-        if os.isatty(self._stdin_fd):
-            with suppress(OSError):  # some containers have no /dev/pts
-                os.dup2(_open_dummy_terminal(self._stdin_fd), empty_fd)
+        empty_fd = open_file(os.devnull, os.O_RDONLY)
+        # A terminal of their own keeps subprocesses from reading the user's input, or changing the user's terminal.
+        if is_terminal(self._stdin_fd) and (terminal := open_dummy_terminal(self._stdin_fd)) is not None:
+            os.dup2(terminal, empty_fd)
             _patch_terminal_size()
         os.dup2(empty_fd, 0)
         os.close(empty_fd)
         reader = _SharedStdinReader(self._stdin_fd, self._input_history_fd, rank, is_interrupted, on_waiting)
-        patch_list.SHARED_INPUT.replace("stdin", io.TextIOWrapper(io.BufferedReader(reader)))
-
-
-def _open_dummy_terminal(stdin_fd: int) -> int:
-    """Returns a new terminal that has the size of ``stdin_fd`` but gets no input. It keeps the script's subprocesses
-    from consuming the user's input or changing the settings of the user's terminal."""
-    keyboard, terminal = os.openpty()  # ``keyboard`` stays open, as closing it closes the terminal
-    termios.tcsetwinsize(terminal, termios.tcgetwinsize(stdin_fd))
-    os.write(keyboard, _CTRL_D * _NUM_QUEUED_EOFS)
-    return terminal
+        stream = io.TextIOWrapper(io.BufferedReader(reader), os.device_encoding(self._stdin_fd))
+        patch_list.SHARED_INPUT.replace("stdin", stream)
 
 
 def _patch_terminal_size() -> None:
@@ -97,43 +87,44 @@ class _SharedStdinReader(io.RawIOBase):
         return self._stdin_fd
 
     def isatty(self) -> bool:
-        return os.isatty(self._stdin_fd)
+        return is_terminal(self._stdin_fd)
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        data = os.pread(self._input_history_fd, len(buffer), self._history_read_offset)
+        data = read_at(self._input_history_fd, len(buffer), self._history_read_offset)
         if not data:
             try:  # the kernel releases the locks of a worker that dies
                 if self._rank == 0:
-                    fcntl.lockf(self._input_history_fd, fcntl.LOCK_EX, 1, _PROMPT_LOCK_OFFSET)
-                fcntl.lockf(self._input_history_fd, fcntl.LOCK_EX, 1, _READ_LOCK_OFFSET)
-                data = os.pread(self._input_history_fd, len(buffer), self._history_read_offset) or self._read_new_input(
+                    lock_bytes(self._input_history_fd, _PROMPT_LOCK_OFFSET)
+                lock_bytes(self._input_history_fd, _READ_LOCK_OFFSET)
+                data = read_at(self._input_history_fd, len(buffer), self._history_read_offset) or self._read_new_input(
                     len(buffer)
                 )
             finally:
-                fcntl.lockf(self._input_history_fd, fcntl.LOCK_UN)
+                for offset in (_READ_LOCK_OFFSET, _PROMPT_LOCK_OFFSET):
+                    unlock_bytes(self._input_history_fd, offset)
         buffer[: len(data)] = data
         self._history_read_offset += len(data)
         return len(data)
 
     def _read_new_input(self, max_bytes: int) -> bytes:
         """Blocks until there is input that no worker has read yet, and returns this input."""
-        if os.pread(self._input_history_fd, 1, 0) == _EOF_FLAG:
+        if read_at(self._input_history_fd, 1, 0) == _EOF_FLAG:
             return b""
         num_polls = 0
-        while not wait_readable([self._stdin_fd], _POLL_INTERVAL_S):
+        while not wait_for_input(self._stdin_fd, _POLL_INTERVAL_S):
             num_polls += 1
             if self._is_interrupted():
                 raise KeyboardInterrupt
             if num_polls == _POLLS_BEFORE_NOTICE and self._rank and not self._is_rank_zero_waiting():
                 self._on_waiting_for_input()
         data = os.read(self._stdin_fd, max_bytes)
-        os.pwrite(self._input_history_fd, data or _EOF_FLAG, self._history_read_offset if data else 0)
+        write_at(self._input_history_fd, data or _EOF_FLAG, self._history_read_offset if data else 0)
         return data
 
     def _is_rank_zero_waiting(self) -> bool:
         """True if worker 0 waits for input, too. In that case the user sees the question on the screen."""
         try:
-            fcntl.lockf(self._input_history_fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _PROMPT_LOCK_OFFSET)
+            lock_bytes(self._input_history_fd, _PROMPT_LOCK_OFFSET, wait=False)
         except OSError:
             return True
         return False

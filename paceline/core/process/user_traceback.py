@@ -82,6 +82,7 @@ def is_paceline_file(file: str) -> bool:
 def is_user_file(file: str) -> bool:
     """True for a file of the user's project. False for files of Python and of installed packages, unless
     ``add_user_code`` has named them."""
+    file = file.replace("/", os.sep)
     return file.startswith(_added_user_paths) or not (
         is_paceline_file(file) or file.startswith(("<frozen", _STDLIB_DIRECTORY)) or f"-packages{os.sep}" in file
     )

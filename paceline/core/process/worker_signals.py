@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 import time
@@ -20,6 +19,8 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from paceline.core.patches import patch_list
+from paceline.system.processes import register_at_fork, signal_own_process
+from paceline.system.signals import HANGUP_SIGNALS, PREEMPTION_SIGNALS, block_signals, unblock_signals
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 if TYPE_CHECKING:
@@ -27,10 +28,7 @@ if TYPE_CHECKING:
 
 SignalHandler = Callable[[int, FrameType | None], Any]
 
-# Windows has no SIGHUP, SIGUSR1 or SIGUSR2.
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if hasattr(signal, "SIGHUP") else ()
-# Signals that SLURM can send shortly before it kills a job.
-PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2) if hasattr(signal, "SIGUSR1") else ()
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, *HANGUP_SIGNALS)
 JOB_SIGNALS = (*STOP_SIGNALS, *PREEMPTION_SIGNALS)  # what a terminal or a scheduler sends to all processes of a job
 
 # Seconds to wait after a signal to see if the whole run is stopping.
@@ -59,7 +57,8 @@ def set_up_local_worker(run_state: RunState, rank: int) -> None:
     _run_state_and_rank = run_state, rank
     run_state.script_signal_masks[rank] = 0
     set_up_started_process(lambda: run_state.is_interrupted)
-    patch_list.SIGNAL_TRACEBACKS.wrap("register", _register_faulthandler)
+    if PREEMPTION_SIGNALS:
+        patch_list.SIGNAL_TRACEBACKS.wrap("register", _register_faulthandler)
 
 
 def set_up_started_process(is_run_stopping: Callable[[], bool] | None = None) -> None:
@@ -69,14 +68,14 @@ def set_up_started_process(is_run_stopping: Callable[[], bool] | None = None) ->
     _script_handlers[signal.SIGINT] = signal.default_int_handler
     reserve_signals(dict.fromkeys(STOP_SIGNALS, partial(_on_stop_signal, is_run_stopping)))
     reserve_signals(dict.fromkeys(PREEMPTION_SIGNALS, _handle_or_defer))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)  # an actor of Ray 2.60 passes on a blocked SIGINT
+    unblock_signals(JOB_SIGNALS)  # an actor of Ray 2.60 passes on a blocked SIGINT
 
 
 def shield_from_job_signals() -> None:
     """Sets up a process that a worker needs for its last step, such as a loader's process or a pipeline stage."""
     reserve_signals(dict.fromkeys(STOP_SIGNALS, lambda *_: None))
     reserve_signals(dict.fromkeys(PREEMPTION_SIGNALS, _call_script_handler))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)
+    unblock_signals(JOB_SIGNALS)
 
 
 def reserve_signals(handlers: Mapping[int, SignalHandler]) -> None:
@@ -148,7 +147,7 @@ def _die_of_sigterm(frame: FrameType | None) -> None:
             _call_script_handler(signal.SIGTERM, frame)
     finally:
         _set_handler(signal.SIGTERM, signal.SIG_DFL)
-        os.kill(os.getpid(), signal.SIGTERM)
+        signal_own_process(signal.SIGTERM)
 
 
 def _handle_or_defer(signum: int, frame: FrameType | None) -> None:
@@ -167,7 +166,7 @@ def _handle_or_defer(signum: int, frame: FrameType | None) -> None:
 def _patch_signal_and_fork() -> None:
     patch_list.RESERVED_SIGNALS.replace("signal", _record_script_handler)
     patch_list.RESERVED_SIGNALS.replace("getsignal", _get_script_handler)
-    os.register_at_fork(before=_block_for_fork, after_in_parent=_unblock_after_fork, after_in_child=_reset_in_child)
+    register_at_fork(before=_block_for_fork, after_in_parent=_unblock_after_fork, after_in_child=_reset_in_child)
 
 
 def _record_script_handler(signalnum: int, handler: Any) -> Any:
@@ -206,20 +205,20 @@ def _publish_script_handler(signum: int, *, is_handled: bool) -> None:
 @contextmanager
 def blocked_job_signals() -> Iterator[None]:
     """Processes that this thread forks within the block get no signal before ``shield_from_job_signals``."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
+    blocked = block_signals(JOB_SIGNALS)
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        unblock_signals(blocked)
 
 
 def _block_for_fork() -> None:
     """Keeps signals pending until the child has its handlers. CPython 3.11 drops those that a new child has caught."""
-    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _own_handlers)
+    _forking_thread.blocked = block_signals(_own_handlers)
 
 
 def _unblock_after_fork() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
+    unblock_signals(_forking_thread.blocked)
 
 
 def _reset_in_child() -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline.core.restart import reduce_history
+from paceline.system.file_io import open_file, write_at
 
 if TYPE_CHECKING:
     import torch
@@ -42,9 +43,9 @@ class EpochParameterHashes:
         epoch, fingerprint, loader = self._last_record
         row = _RECORD_STRUCT.pack(fingerprint, loader, reduce_history.file_size_bytes(self._directory))
         with suppress(OSError):  # if the disk is full, the script's checkpoint of this epoch is not recognized later
-            file = os.open(self._directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            file = open_file(self._directory / FILE_NAME, os.O_RDWR | os.O_CREAT)
             try:
-                os.pwrite(file, row, (epoch - 1) * _RECORD_STRUCT.size)
+                write_at(file, row, (epoch - 1) * _RECORD_STRUCT.size)
             finally:
                 os.close(file)
 

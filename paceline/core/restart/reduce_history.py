@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from paceline.system.file_io import open_file, read_at, write_at
 from paceline.system.system_calls import reserve_disk_space
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ class ReduceHistory:
     """The results of all ``run.sum`` calls, in a file. ``end``: byte offset after the last complete result."""
 
     def __init__(self, directory: Path) -> None:
-        self._fd = os.open(directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        self._fd = open_file(directory / FILE_NAME, os.O_RDWR | os.O_CREAT)
         weakref.finalize(self, os.close, self._fd)
         self._read_offset = 0
         self._skipped_bytes = 0
@@ -59,7 +60,7 @@ class ReduceHistory:
         header = _HEADER.pack(call_site_id, step, is_repeat_call, len(total.integers), len(total.floats))
         data = header + total.to_bytes()
         self._preallocate(end + len(data))
-        if os.pwrite(self._fd, data, end) < len(data):
+        if write_at(self._fd, data, end) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return end + len(data)
 
@@ -94,9 +95,9 @@ class ReduceHistory:
 
         while self._read_offset < end:
             call_site_id, _, is_repeat_call, num_integers, num_floats = _HEADER.unpack(
-                os.pread(self._fd, _HEADER.size, self._read_offset)
+                read_at(self._fd, _HEADER.size, self._read_offset)
             )
-            data = os.pread(self._fd, 8 * (num_integers + num_floats), self._read_offset + _HEADER.size)
+            data = read_at(self._fd, 8 * (num_integers + num_floats), self._read_offset + _HEADER.size)
             epochs = self._unread_results_by_call_site[call_site_id]
             if not (is_repeat_call and epochs):
                 epochs.append([])

@@ -33,6 +33,7 @@ from paceline.protocol.join_rules import workers_awaiting_script_state
 from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.restart_record import BatchPosition, NumbersByName, RestartRecord
 from paceline.protocol.sync_steps import EXITED
+from paceline.system.file_io import open_file
 
 REPLACED = "replaced"
 ADDED = "added"
@@ -184,10 +185,11 @@ class VariableSnapshotStore:
         """Stores an unchanged script's history, which takes the place of a snapshot. Raises HostError."""
         try:
             header = SnapshotHeader(len(data), self._progress.step_number, 0, 0)
-            variable_files.write_snapshot(self._snapshot_path, header, data)
-            if self._history_fd >= 0:
+            if self._history_fd >= 0:  # an open file cannot be replaced on all systems
                 os.close(self._history_fd)
-            self._history_fd = os.open(self._snapshot_path, os.O_WRONLY | os.O_CLOEXEC)
+                self._history_fd = -1
+            variable_files.write_snapshot(self._snapshot_path, header, data)
+            self._history_fd = open_file(self._snapshot_path, os.O_WRONLY)
             self._history_bytes = len(data)
         except OSError as error:
             raise self.history_storage_error(error) from None

@@ -22,6 +22,8 @@ from paceline.core.process.user_traceback import is_called_by_script
 from paceline.core.restart.created_directories import CreatedDirectories, is_cache_path
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.restore_report import RestoreReport
+from paceline.system.file_io import open_file
+from paceline.system.nameless_files import directory_path
 
 NEW_FILE_REASON = (
     "recreated by the restarted script, so results of finished epochs are missing there, or from dummy batches"
@@ -108,7 +110,7 @@ class WriteProtection:
                     status = os.fstat(file.fileno())
                     if (status.st_dev, status.st_ino) in self._scratch_inodes:
                         access = os.O_RDWR if file.readable() else os.O_WRONLY
-                        _redirect_file(file, os.open(path, access | os.O_APPEND | os.O_CREAT, 0o666))
+                        _redirect_file(file, open_file(path, access | os.O_APPEND | os.O_CREAT))
         if not (self._are_logs_protected or self._has_protection_ended):
             self._has_protection_ended = not (progress is not None and progress.has_steps_to_replay and is_own_process)
         return not self._has_protection_ended
@@ -231,7 +233,7 @@ class WriteProtection:
 def _absolute_path(path: Any, dir_fd: int | None) -> str:
     """Returns the absolute path. Resolves symbolic links in its directories, but not in the file name itself."""
     directory, name = os.path.split(os.fsdecode(path).rstrip(os.sep))
-    start = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
+    start = "" if dir_fd is None else directory_path(dir_fd)
     return os.path.normpath(os.path.join(os.path.realpath(os.path.join(start, directory)), name))
 
 

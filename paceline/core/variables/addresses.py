@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import suppress
-from pathlib import Path
 
 from msgspec.structs import replace
 
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath, children_by_key
+from paceline.system.process_memory import writable_address_ranges
 
 ADDRESS_REASON = "holds the id() of an object that the restarted script does not have"
 _MIN_ADDRESS = 1 << 20
@@ -25,7 +24,7 @@ def find_addresses(values: Iterable[DescribedValue], known_ids: Container[int]) 
     numbers = {number for number in _iter_large_integers(values) if not number % 8}
     found = {number for number in numbers if number in known_ids}
     if others := [number for number in numbers - found if _MIN_UNKNOWN_ADDRESS <= number < 1 << 57]:
-        ranges = _writable_memory()
+        ranges = writable_address_ranges()
         found.update(number for number in others if any(number in each for each in ranges))
     return found
 
@@ -37,13 +36,6 @@ def _iter_large_integers(values: Iterable[DescribedValue]) -> Iterator[int]:
             yield from _iter_large_integers(value.items)
         elif type(value) is int and value >= _MIN_ADDRESS:
             yield value
-
-
-def _writable_memory() -> list[range]:
-    with suppress(OSError):
-        lines = [line.split() for line in Path("/proc/self/maps").read_bytes().splitlines()]
-        return [range(*(int(bound, 16) for bound in line[0].split(b"-"))) for line in lines if b"w" in line[1]]
-    return []
 
 
 def find_paths(variables: Mapping[tuple[str, str], DescribedValue], addresses: set[int]) -> dict[int, VariablePath]:

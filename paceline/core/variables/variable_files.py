@@ -5,7 +5,6 @@ The position tells a restarted worker how many batches it had trained on after t
 
 from __future__ import annotations
 
-import mmap
 import os
 import re
 import struct
@@ -14,6 +13,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+
+from paceline.system.file_io import open_file, remove_file, replace_file, write_at
+from paceline.system.nameless_files import map_removable_file
 
 VARIABLES_DIRECTORY = "variables"
 FILE_PATTERN = re.compile(rf"{VARIABLES_DIRECTORY}/worker-\d{{1,4}}")
@@ -62,25 +64,25 @@ def split_snapshot_file(data: bytes | memoryview) -> tuple[SnapshotHeader, memor
 def write_snapshot(path: Path, header: SnapshotHeader, snapshot: bytes | memoryview) -> None:
     """Replaces the snapshot file. ``read_snapshot`` finds a whole file even if the writer dies. Raises OSError."""
     temporary_path = f"{path}.new"
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
     try:
-        descriptor = os.open(temporary_path, flags, 0o600)
+        descriptor = open_file(temporary_path, flags, 0o600, follow_symlinks=False)
     except FileNotFoundError:
         path.parent.mkdir(exist_ok=True)
-        descriptor = os.open(temporary_path, flags, 0o600)
+        descriptor = open_file(temporary_path, flags, 0o600, follow_symlinks=False)
     with open(descriptor, "wb") as file:
         file.writelines((encode_header(header), snapshot))
     with suppress(FileNotFoundError):
-        os.unlink(path)  # unlink first: renaming over an existing file makes ext4 flush the new file at once
-    os.rename(temporary_path, path)
+        remove_file(path)  # unlink first: renaming over an existing file makes ext4 flush the new file at once
+    replace_file(temporary_path, path)
 
 
 def append_to_snapshot(descriptor: int, size_bytes: int, data: bytes | memoryview) -> None:
     """Atomically appends ``data`` to the snapshot (``size_bytes`` long) in an open file. Raises OSError."""
     written = 0
     while written < len(data):  # Linux writes at most 2 GiB at once
-        written += os.pwrite(descriptor, memoryview(data)[written:], _HEADER_STRUCT.size + size_bytes + written)
-    os.pwrite(descriptor, struct.pack("<Q", size_bytes + len(data)), len(_MAGIC))
+        written += write_at(descriptor, memoryview(data)[written:], _HEADER_STRUCT.size + size_bytes + written)
+    write_at(descriptor, struct.pack("<Q", size_bytes + len(data)), len(_MAGIC))
 
 
 def read_snapshot(path: Path) -> tuple[SnapshotHeader, memoryview] | None:
@@ -94,7 +96,7 @@ def read_snapshot(path: Path) -> tuple[SnapshotHeader, memoryview] | None:
 def map_snapshot_file(path: Path) -> bytes | memoryview:
     """Returns the header and the snapshot, without a copy if possible. Empty if there is no whole file."""
     with suppress(OSError, ValueError), path.open("rb") as file:  # ValueError: the file is empty
-        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        data = map_removable_file(file.fileno())
         if stored := split_snapshot_file(data):
             return data[: _HEADER_STRUCT.size + stored[0].size_bytes]
     stored = read_snapshot(path)
@@ -104,7 +106,7 @@ def map_snapshot_file(path: Path) -> bytes | memoryview:
 def remove_snapshot(path: Path) -> None:
     for name in (f"{path}.new", path):
         with suppress(OSError):
-            os.unlink(name)
+            remove_file(name)
 
 
 def count_batches_since_snapshot(header: SnapshotHeader, rank: int, trained: Mapping[str, Any]) -> int | None:

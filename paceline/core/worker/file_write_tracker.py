@@ -22,6 +22,7 @@ from paceline.core.patches import patch_list
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.created_directories import DIRECTORY_LIST_FILE
 from paceline.protocol import messages
+from paceline.system.file_io import replace_file
 
 _MAX_REPORTED_PATHS = 100
 
@@ -106,7 +107,7 @@ def make_torch_save_atomic(on_save: Callable[[str, str], None] = lambda path, te
             if os.path.exists(path):
                 shutil.copymode(path, temp_path)
             on_save(path, temp_path)
-            os.replace(temp_path, path)
+            replace_file(temp_path, path)
         finally:
             shutil.rmtree(directory, ignore_errors=True)
 

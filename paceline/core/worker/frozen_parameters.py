@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from zlib import crc32
@@ -22,7 +21,9 @@ from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.errors import HostError
 from paceline.system.deduplicated_memory import map_deduplicated
+from paceline.system.operating_system import CAN_REMAP_MEMORY
 from paceline.system.process_memory import return_freed_memory_to_os
+from paceline.system.users import user_id
 
 _MIN_PARAMETER_BYTES = 1 << 16
 _MIN_MODEL_BYTES = 1 << 24
@@ -42,7 +43,7 @@ class FrozenParameters:
     def share_after_broadcast(self, model: nn.Module) -> Iterator[None]:
         """Shares the model's frozen parameters when the ``with`` block has given them their values."""
         runtime = self._runtime
-        is_useful = runtime.num_workers > 1 and runtime.job.stages == 1
+        is_useful = CAN_REMAP_MEMORY and runtime.num_workers > 1 and runtime.job.stages == 1
         # Select them first: checksums call ``Tensor.numpy``, after which a storage is no longer resizable.
         parameters = list(filter(_is_shareable, model.parameters())) if is_useful else []
         yield
@@ -62,7 +63,7 @@ class FrozenParameters:
             memoryview((ctypes.c_char * parameter.nbytes).from_address(parameter.data_ptr())).cast("B")
             for parameter in parameters
         ]
-        key = os.getuid(), self._runtime.directory.name, [(len(content), crc32(content)) for content in contents]
+        key = user_id(), self._runtime.directory.name, [(len(content), crc32(content)) for content in contents]
         name = f"frozen-{hashlib.sha256(ascii(key).encode()).hexdigest()[:32]}"
         for parameter, memory in zip(parameters, map_deduplicated(name, contents), strict=True):
             values = torch.frombuffer(memory, dtype=parameter.dtype)

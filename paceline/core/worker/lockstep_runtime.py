@@ -21,6 +21,7 @@ from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunk
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.protocol.lockstep import RankCalls, RankGoneError, check_all_arrived
 from paceline.protocol.sync_steps import EXITED, Waiting
+from paceline.system.file_io import open_file, read_at, write_at
 
 LOCKSTEP_TENSOR_NAME = "all_gather"  # tensor name under which the parts of an all-gather are sent between hosts
 _SIZE_STRUCT = struct.Struct("=Q")
@@ -74,9 +75,12 @@ class LockstepRuntime:
         """For each rank, the two files that hold its part of a collective: one for even calls, one for odd calls."""
         directory = self._components.context.directory / variable_files.VARIABLES_DIRECTORY
         directory.mkdir(exist_ok=True)
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        flags = os.O_RDWR | os.O_CREAT
         ranks = range(self._components.context.job.workers)
-        return [[os.open(directory / f"part-{rank}.{parity}", flags, 0o600) for rank in ranks] for parity in (0, 1)]
+        return [
+            [open_file(directory / f"part-{rank}.{parity}", flags, 0o600, follow_symlinks=False) for rank in ranks]
+            for parity in (0, 1)
+        ]
 
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         run_state = self._run_state
@@ -190,14 +194,14 @@ def _write_part(fd: int, data: bytes) -> None:
     remaining = memoryview(_SIZE_STRUCT.pack(len(data)) + data)
     offset = 0
     while remaining:
-        written = os.pwrite(fd, remaining, offset)
+        written = write_at(fd, remaining, offset)
         remaining = remaining[written:]
         offset += written
 
 
 def _read_part(fd: int) -> bytes:
-    (size,) = _SIZE_STRUCT.unpack(os.pread(fd, _SIZE_STRUCT.size, 0))
+    (size,) = _SIZE_STRUCT.unpack(read_at(fd, _SIZE_STRUCT.size, 0))
     data = b""
-    while len(data) < size and (chunk := os.pread(fd, size - len(data), _SIZE_STRUCT.size + len(data))):
+    while len(data) < size and (chunk := read_at(fd, size - len(data), _SIZE_STRUCT.size + len(data))):
         data += chunk
     return data

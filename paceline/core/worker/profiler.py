@@ -18,6 +18,7 @@ from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.process_context import ProcessContext
+from paceline.system.file_io import replace_file
 
 # Steps to skip before the profiler starts: the first ones allocate memory and compile kernels.
 _STEPS_BEFORE_PROFILING = 2
@@ -72,7 +73,7 @@ class StepProfiler:
         self._method_patch_undo_stack.close()
         temp_path = self._trace_path.with_suffix(".part")
         profiler.export_chrome_trace(str(temp_path))
-        temp_path.replace(self._trace_path)
+        replace_file(temp_path, self._trace_path)
 
 
 def _with_record_function(call: Callable[..., Any], name: str) -> Callable[..., Any]:

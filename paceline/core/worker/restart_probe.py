@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import time
 import zlib
 from contextlib import suppress
@@ -30,6 +29,7 @@ from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.protocol import messages
 from paceline.protocol.restart_check import FAULT_FILE, STATE_FILE, STEPS_FILE, ScriptChecksums, Trial
+from paceline.system.processes import kill_process
 
 _UNCOMPARED_KINDS = (value_nodes.IGNORED, value_nodes.OPAQUE, value_nodes.CYCLE, value_nodes.MODEL_TENSOR)
 _MAX_PATH_LENGTH = 4
@@ -84,7 +84,7 @@ class RestartProbe(Extension):
         ):
             variables.time_budget.is_unlimited = self._runtime.step_number + 2 >= trial.fault_step
         if is_due and is_first_on_batch and self._runtime.rank == 0 and (path := self._claim_file(FAULT_FILE)):
-            path.write_text(str(self._runtime.step_number + 1))
+            path.write_text(str(self._runtime.step_number + 1), encoding="utf-8")
             self._inject_fault()
 
     def _claim_file(self, name: str) -> Path | None:
@@ -99,7 +99,7 @@ class RestartProbe(Extension):
         context = process_context.current_context
         assert context is not None
         if self._trial.fault == "kill":
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_process(os.getpid())
         context.channel.send(messages.Interrupt(1))
         while not (context.run_state.is_interrupted or context.run_state.is_aborting):
             time.sleep(0.001)

@@ -48,6 +48,7 @@ from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.step_claims import StepBatchClaims
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD
+from paceline.system.operating_system import CAN_REMAP_MEMORY
 
 
 class Worker:
@@ -126,9 +127,8 @@ class Worker:
         self.script_loops.script_variables.record_first_wrap()
         initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
         self.script_loops.initial_weights.swap_out()
-        may_offload = (
-            replaces is None and bool(self.dist_optimizers) and not self.job.is_ddp_script and self.job.stages == 1
-        )
+        is_additional = replaces is None and bool(self.dist_optimizers)
+        may_offload = CAN_REMAP_MEMORY and is_additional and not self.job.is_ddp_script and self.job.stages == 1
         if may_offload:
             self.runtime.propose_offload(self._idle_optimizers.before_wrap())
         dist_optimizer = self.runtime_for_collective.register_optimizer(

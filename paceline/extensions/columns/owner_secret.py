@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ConfigError, HostError
+from paceline.system.file_io import open_file
 
 _SECRET_BYTES = 32
 
@@ -28,9 +29,7 @@ def load_or_create_secret(directory: Path) -> bytes:
         directory.mkdir(parents=True, exist_ok=True)
         if not path.exists():
             temporary_path.unlink(missing_ok=True)
-            with open(
-                os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb"
-            ) as file:
+            with open(open_file(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 file.write(secrets.token_bytes(_SECRET_BYTES))
             with suppress(FileExistsError):  # if another process has created the file first, use that file
                 os.link(temporary_path, path)

@@ -26,6 +26,7 @@ from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name
 from paceline.core.process.table_scalings import SavedScaling
 from paceline.errors import ConfigError, HostError
 from paceline.network.tensor_bytes import as_bytes
+from paceline.system.file_io import replace_file
 
 FILE_ID_BYTES = 16
 _UNUSED_FILE_RETENTION_S = 365 * 24 * 3600
@@ -65,7 +66,7 @@ class SubmodelFileStore:
             self.directory.mkdir(parents=True, exist_ok=True)
             with temporary_path.open("wb") as file:
                 file.writelines(fragments)
-            os.replace(temporary_path, path)
+            replace_file(temporary_path, path)
         except OSError as error:
             raise HostError(f"the data owner's weights for this model cannot be written: {error.strerror}") from None
         return file_id

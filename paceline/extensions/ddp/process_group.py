@@ -13,7 +13,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import HashStore, Store
+from torch._C._distributed_c10d import Store
 
 from paceline.core.patches import patch_list
 from paceline.extensions.ddp.refusals import refuse, refusing_function, require_torch_groups, requiring_torch_groups
@@ -296,7 +296,7 @@ def install_process_group(
     original_init = c10d.init_process_group
     original_create = c10d._new_process_group_helper
     original_broadcast = c10d.broadcast_object_list
-    default_store = RefusingStore() if group.size() > 1 else HashStore()
+    default_store = RefusingStore() if group.size() > 1 else getattr(dist, "HashStore", RefusingStore)()
 
     @wraps(original_init)
     def init_process_group(

@@ -21,6 +21,7 @@ from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.restart.write_protection import CLOCK_SLACK_S
 from paceline.core.steps.call_site import script_call_site
+from paceline.system.paths import is_kernel_path, relpath
 
 _MAX_REPEATED_BYTES = 1 << 20
 _MAX_PATHS = 5000
@@ -108,7 +109,7 @@ class NewFileHider:
         first = self._first_lookups
         if first is None or self.lookups.count_by_path.get(lookup, 0) >= first.count_by_path.get(lookup, 0):
             return False
-        is_made_later = first.was_missing(path) and os.path.relpath(path) not in self.lookups.made_directories
+        is_made_later = first.was_missing(path) and relpath(path) not in self.lookups.made_directories
         if not (is_made_later and os.path.realpath(path) in self._run_directories):
             return False
         try:
@@ -167,7 +168,7 @@ class NewFileHider:
             return
         is_bytecode_cache = os.path.basename(path) == "__pycache__"
         if event == "os.mkdir" and not is_bytecode_cache and len(self.lookups.made_directories) < _MAX_PATHS:
-            self.lookups.made_directories.add(os.path.relpath(path))
+            self.lookups.made_directories.add(relpath(path))
         if event != "open":
             return
         try:
@@ -197,7 +198,7 @@ def _file_times_s(directory: str) -> Iterator[float]:
 
 
 def _is_recorded(path: str) -> bool:
-    return is_user_file(path) and path.isprintable() and not (is_cache_path(path) or path.startswith(("/proc", "/sys")))
+    return is_user_file(path) and path.isprintable() and not (is_cache_path(path) or is_kernel_path(path))
 
 
 def _hidden_file_error(path: Any) -> FileNotFoundError:

@@ -19,6 +19,8 @@ from paceline.core.process.main_module import run_as_main
 from paceline.core.process.sandboxed_run import disable_trackers
 from paceline.core.process.user_traceback import is_called_by_script, is_user_file
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
+from paceline.system.file_io import WRITE_FLAGS
+from paceline.system.paths import realpath
 
 # A script that has used almost no CPU time for this long waits for something, perhaps for another rank.
 _IDLE_INTERVAL_S = 30.0
@@ -90,7 +92,7 @@ class _WriteGuard:
         writable = dict.fromkeys((*caches, roots["temporary"], "/dev"), True)
         is_writable_by_directory = writable | {roots["work"]: False, roots["copy"]: False}
         self._is_writable_by_directory = {
-            os.path.realpath(directory): value for directory, value in is_writable_by_directory.items()
+            realpath(directory): value for directory, value in is_writable_by_directory.items()
         }
 
     def install(self) -> None:
@@ -102,7 +104,7 @@ class _WriteGuard:
     def _is_protected(self, file: object) -> bool:
         if not isinstance(file, str | bytes | os.PathLike):
             return False
-        path = os.path.realpath(os.fsdecode(file))
+        path = realpath(os.fsdecode(file))
         return "/__pycache__" not in path and not _is_writable(path, self._is_writable_by_directory)
 
     def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
@@ -113,7 +115,7 @@ class _WriteGuard:
             if is_user_file(caller.f_code.co_filename):  # libraries start programs to describe the machine
                 _exit_process()
         elif event in _PATH_POSITIONS_BY_EVENT:
-            is_read = event == "open" and not args[2] & (os.O_ACCMODE | os.O_CREAT)
+            is_read = event == "open" and not args[2] & (WRITE_FLAGS | os.O_CREAT)
             is_within_tree = event in ("os.remove", "os.rmdir") and args[1] != -1  # rmtree has had its own event
             paths = () if is_read or is_within_tree else (args[each] for each in _PATH_POSITIONS_BY_EVENT[event])
             if is_called_by_script() and any(map(self._is_protected, paths)):

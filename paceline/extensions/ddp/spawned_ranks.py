@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -38,6 +37,7 @@ from paceline.extensions.ddp.plain_values import UnsupportedValueError, decode_v
 from paceline.extensions.ddp.process_settings import ProcessSettings
 from paceline.extensions.ddp.refusals import refuse, torchrun_command
 from paceline.extensions.ddp.script_imports import ScriptImporter
+from paceline.system.shell_words import join_words
 
 _PORT_PATTERN = re.compile(r"[':]\d{4,5}'$")
 
@@ -59,7 +59,7 @@ class SpawnRunner:
         self._worker = worker
         self._script = script
         self._args = args
-        self._python_command = shlex.join(["python", script, *args])
+        self._python_command = join_words(["python", script, *args])
         path = [script_import_directory(script), *(entry or os.getcwd() for entry in sys.path)]
         self._inherited = InheritedState(path, [*args[script == MODULE_FLAG :]], worker.share_secrets)
         self._importer = ScriptImporter(path, worker.runtime.show_notice)

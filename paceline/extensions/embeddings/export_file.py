@@ -18,7 +18,6 @@ import errno
 import mmap
 import os
 import secrets
-import shlex
 import shutil
 import tempfile
 from collections.abc import Iterable, Mapping
@@ -40,6 +39,8 @@ from paceline.extensions.embeddings.row_records import (
     decode_records,
 )
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
+from paceline.system.file_io import replace_file
+from paceline.system.shell_words import quote_word
 from paceline.system.system_calls import allocate_file_range
 
 FORMAT_VERSION = 1
@@ -119,10 +120,10 @@ def write_export(
             writer = _ExportWriter(file, path.parent, list(tables), dense)
             num_rows = {name: writer.add_table(name, *table) for name, table in tables.items()}
             writer.finish()
-        temporary.replace(path)
+        replace_file(temporary, path)
     except OSError as error:
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        directory = shlex.quote(str(path.parent))
+        directory = quote_word(str(path.parent))
         raise HostError(
             f"cannot export to {path}: {error.strerror or error}",
             fix=f"free some space (df -h {directory}), or choose another path" if is_full else "choose another path",

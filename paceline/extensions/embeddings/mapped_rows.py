@@ -33,6 +33,8 @@ from paceline.extensions.embeddings.export_index import find_rows_in_index, inde
 from paceline.extensions.embeddings.row_files import rows_per_chunk
 from paceline.extensions.embeddings.row_records import RECORD_HEADER_BYTES, RecordLayout, TableMetadata, encode_metadata
 from paceline.extensions.embeddings.table_spec import DTYPE_SIZES, Array
+from paceline.system.file_io import open_file
+from paceline.system.process_memory import disable_read_ahead
 
 _MAX_EMBEDDING_DIM = 1 << 24  # limit on a row's width; needed because an empty table can claim any width
 
@@ -54,8 +56,8 @@ class MappedExport:
         # Turns off the kernel's read-ahead for the tables, whose rows are read at random. Read-ahead stays on for the
         # dense tensors at the start of the file.
         dense_bytes = sum(memoryview(tensor.data).nbytes for tensor in self.dense_tensors.values())
-        if hasattr(mmap, "MADV_RANDOM") and not is_read_in_order:  # not available on Windows
-            memory.madvise(mmap.MADV_RANDOM, dense_bytes // mmap.PAGESIZE * mmap.PAGESIZE)
+        if not is_read_in_order:
+            disable_read_ahead(memory, dense_bytes)
 
 
 class MappedRows:
@@ -162,8 +164,7 @@ def copy_to_torch(tensor: safetensors.RawTensor) -> Tensor:
 
 def _map_read_only(path: Path) -> mmap.mmap:
     try:
-        # Opening a named pipe would block otherwise.
-        descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
+        descriptor = open_file(path, os.O_RDONLY, wait_for_pipe=False)
     except OSError as error:
         raise ConfigError(f"cannot open {path}: {error.strerror}") from None
     try:

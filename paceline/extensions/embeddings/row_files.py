@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import socket
-import sys
 import tempfile
 import weakref
 from contextlib import suppress
@@ -20,13 +18,17 @@ import numpy as np
 from paceline.errors import HostError
 from paceline.extensions.embeddings.table_spec import Array
 from paceline.system import segment
-from paceline.system.host_limits import raise_open_file_limit_if_near
+from paceline.system.file_io import open_file, resize_sparse, write_at
+from paceline.system.host_limits import raise_open_file_limit
+from paceline.system.local_sockets import connect_locally
 from paceline.system.offloading import disk_temp_directory
+from paceline.system.operating_system import CAN_REMAP_MEMORY
+from paceline.system.process_memory import disable_read_ahead, discard_shared_pages
 from paceline.system.socket_frames import receive_frame, send_frame
-from paceline.system.system_calls import allocate_file_range, libc, memfd_create
+from paceline.system.system_calls import allocate_file_range, memfd_create, start_read_ahead, start_writeback
 
 CHUNK_BYTES = 4 << 20  # chunk size for copying a whole table, which bounds the memory used
-HAS_MEMORY_FILES = sys.platform == "linux"  # other systems use temporary files on disk instead
+HAS_MEMORY_FILES = CAN_REMAP_MEMORY  # other systems use temporary files on disk instead
 _MIN_FILE_BYTES = 1 << 14
 # Size of one read-ahead request. The kernel truncates larger requests on some devices.
 _READ_AHEAD_BYTES = 1 << 17
@@ -73,15 +75,14 @@ class RowDirectory:
     def _ask_supervisor(self, name: str) -> None:
         """Asks the supervisor to free deleted memory files, and to create the file ``name`` unless ``name`` is ""."""
         if self._supervisor_socket:
-            with socket.socket(socket.AF_UNIX) as sock:
-                sock.connect(self._supervisor_socket)
+            with connect_locally(self._supervisor_socket[1:].decode(), None)[0] as sock:
                 send_frame(sock, os.fsencode(self._disk_path / name) if name else b"")
                 if code := int.from_bytes(receive_frame(sock, 4), "little"):
                     raise OSError(code, os.strerror(code))
 
     def _open_descriptor(self, name: str) -> int:
         if self.path is not None:
-            return os.open(self.path / name, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
+            return open_file(self.path / name, os.O_RDWR | os.O_CREAT, 0o600)
         with tempfile.TemporaryFile(dir=self._disk_path) as file:
             return os.dup(file.fileno())
 
@@ -103,7 +104,7 @@ class MappedFile:
         self._directory = directory
         self._is_sparse = is_sparse
         weakref.finalize(self, os.close, fd)
-        raise_open_file_limit_if_near(fd)
+        raise_open_file_limit(fd)
         self.data: Array = np.zeros(0, np.uint8)
 
     def reserve(self, size_bytes: int) -> Array:
@@ -123,10 +124,8 @@ class MappedFile:
 
     def release(self, start: int, stop: int) -> None:
         """Punches a hole: frees the memory of the whole pages in the byte range ``[start, stop)``."""
-        start = -(-start // mmap.PAGESIZE) * mmap.PAGESIZE
-        stop = stop // mmap.PAGESIZE * mmap.PAGESIZE
-        if self._is_sparse and start < stop:
-            libc().madvise(self.data.ctypes.data + start, stop - start, mmap.MADV_REMOVE)
+        if self._is_sparse:
+            discard_shared_pages(self.data.ctypes.data + start, stop - start, mmap.PAGESIZE)
 
     def use_huge_pages(self, start: int, stop: int) -> None:
         """Puts the bytes ``[start, stop)`` and their surroundings into huge pages, unless the file is small. With small
@@ -139,13 +138,13 @@ class MappedFile:
 
     def _extend(self, size_bytes: int) -> None:
         if self._is_sparse:
-            os.ftruncate(self.fd, size_bytes)
+            resize_sparse(self.fd, size_bytes)
         else:
             allocate_file_range(self.fd, 0, size_bytes)
 
     def _map(self) -> None:
         size_bytes = os.fstat(self.fd).st_size
-        is_large = self._is_sparse and size_bytes >= segment.HUGE_PAGE_BYTES
+        is_large = HAS_MEMORY_FILES and self._is_sparse and size_bytes >= segment.HUGE_PAGE_BYTES
         memory = segment.map_huge_page_aligned(self.fd, size_bytes) if is_large else mmap.mmap(self.fd, size_bytes)
         self.data = np.frombuffer(memory, np.uint8)
 
@@ -164,11 +163,11 @@ class DiskFile(MappedFile):
         written = 0
         try:
             while written < len(data):
-                written += os.pwrite(self.fd, data[written:].data, offset + written)
+                written += write_at(self.fd, data[written:].data, offset + written)
         except OSError as error:
             raise self._no_room_error(error) from None
         # Start writeback without evicting the pages: a cgroup stalls when it fills up with dirty pages.
-        os.posix_fadvise(self.fd, offset, len(data), os.POSIX_FADV_DONTNEED)
+        start_writeback(self.fd, offset, len(data))
 
     def read_ahead(self, offsets: Array, size_bytes: int) -> None:
         """Asks the kernel to prefetch ``size_bytes`` at each offset from disk. Does not block."""
@@ -177,11 +176,11 @@ class DiskFile(MappedFile):
         is_first[1:] = (np.diff(starts) > size_bytes + mmap.PAGESIZE) | (np.diff(starts // _READ_AHEAD_BYTES) > 0)
         stops = starts[np.roll(is_first, -1)] + size_bytes
         for start, stop in zip(starts[is_first].tolist(), stops.tolist(), strict=True):
-            os.posix_fadvise(self.fd, start, stop - start, os.POSIX_FADV_WILLNEED)
+            start_read_ahead(self.fd, start, stop - start)
 
     def _map(self) -> None:
         memory = mmap.mmap(self.fd, 0, access=mmap.ACCESS_READ)
-        memory.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
+        disable_read_ahead(memory)  # a lookup needs only the page of its row
         self.data = np.frombuffer(memory, np.uint8)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -34,6 +33,7 @@ from paceline.extensions.embeddings.serving import (
 )
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
 from paceline.paces import parse_pace
+from paceline.system.shell_words import quote_word
 
 _Partitions = Iterator[tuple[bytes, Iterator[Array]]]
 _NEW_STATE_FIX = "leave out the optimizer: paceline.load_model(model, path)"
@@ -170,7 +170,7 @@ def _find_checkpoint(path: Path) -> LoadedCheckpoint:
         raise ConfigError(
             f"{path} is not a checkpoint, nor a run that has one",
             why="a run that is done keeps none, unless --keep-checkpoints or --checkpoint-every is given",
-            fix=f"train with --keep-checkpoints 1, or give another path: ls {shlex.quote(str(path))}",
+            fix=f"train with --keep-checkpoints 1, or give another path: ls {quote_word(str(path))}",
         )
     checkpoint = checkpoints.load(with_embeddings=False)
     for warning in checkpoint.warnings:

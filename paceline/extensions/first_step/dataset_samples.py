@@ -23,6 +23,7 @@ from paceline.core.process.run_in_fork import forked_script_copy
 from paceline.core.process.source_inputs import RANK_NAME_PATTERN
 from paceline.extensions.first_step.fork_isolation import isolate_fork
 from paceline.protocol.messages import DatasetSamples
+from paceline.system.operating_system import CAN_FORK
 from paceline.system.process_stats import TimeBudget
 from paceline.system.system_calls import wait_readable
 
@@ -50,7 +51,7 @@ class SampleReader:
 
     def read_samples(self, dataset: Any) -> DatasetSamples | None:
         """Returns as many samples as there was time for, without the fields that are random; None if there are none."""
-        if not self._remaining_s:
+        if not (CAN_FORK and self._remaining_s):
             return None
         data = b""
         with suppress(OSError), forked_script_copy() as fork:

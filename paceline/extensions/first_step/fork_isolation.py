@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 from paceline.core.patches import patch_list
 from paceline.core.process.run_in_fork import ScriptFork, exit_fork_with_reason, exit_if_isolation_fails
+from paceline.system.file_io import WRITE_FLAGS
 from paceline.system.filesystem_sandbox import forbid_tcp, mount_overlays, restrict_writes
 
 # A forked copy may connect to the embedding servers, since its ``EmbeddingClient`` sends only reads.
@@ -96,7 +97,7 @@ def _exit_on_external_side_effect(event: str, args: tuple[Any, ...], *, may_star
 
 def _is_fifo_or_shm_write(path: str, flags: int) -> bool:
     """True for a named pipe, or a write to shared memory. /dev/shm stays writable, since semaphores need it."""
-    if flags & os.O_ACCMODE and os.path.realpath(path).startswith(("/dev/shm/", "/memfd:")):
+    if flags & WRITE_FLAGS and os.path.realpath(path).startswith(("/dev/shm/", "/memfd:")):
         return True
     with suppress(OSError, ValueError):
         return stat.S_ISFIFO(os.stat(path).st_mode)

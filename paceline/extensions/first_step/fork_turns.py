@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.worker.worker import Worker
+from paceline.system.file_locks import lock_bytes, unlock_bytes
 
 _TIMEOUT_S = 25.0  # longer than any check; only a frozen worker keeps its turn so long
 _POLL_INTERVAL_S = 0.02
@@ -16,8 +17,6 @@ _POLL_INTERVAL_S = 0.02
 @contextmanager
 def take_turn_to_fork(worker: Worker) -> Iterator[None]:
     """Waits until the other worker of the pair runs no check. The lock ends with its process; forks do not hold it."""
-    import fcntl  # imported late, since Windows does not have it
-
     replicas = (each.replica for each in worker.dist_optimizers if isinstance(each, DistOptimizer))
     fd = next((replica.mapped_gradients.fd for replica in replicas if replica.mapped_gradients is not None), None)
     if fd is None:
@@ -26,11 +25,11 @@ def take_turn_to_fork(worker: Worker) -> Iterator[None]:
     deadline_s = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < deadline_s:
         try:
-            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, worker.rank // 2)
+            lock_bytes(fd, worker.rank // 2, wait=False)
             break
         except BlockingIOError:
             time.sleep(_POLL_INTERVAL_S)
     try:
         yield
     finally:
-        fcntl.lockf(fd, fcntl.LOCK_UN)
+        unlock_bytes(fd, worker.rank // 2)

@@ -17,6 +17,7 @@ from paceline.core.worker.worker import Worker
 from paceline.extensions.first_step.first_step_check import FirstStepCheck, report_skipped_check
 from paceline.extensions.first_step.replica_consistency import ReplicaConsistencyCheck
 from paceline.paces import Sync
+from paceline.system.operating_system import CAN_FORK
 
 # A gradient check. Returns None in the worker; in a forked copy of the worker, returns the batches for the script.
 GradientCheck: TypeAlias = "Callable[[BatchSharder], Iterator[Any] | None]"
@@ -52,8 +53,8 @@ def _select_checks(
         if restart == RESUMED and worker.rank == 0:  # only a notice, since the run's first step is already over
             return [], partial(notify_user, "first step not compared: the run is resumed", "not_compared")
         return [], None  # if worker 0 died before its comparison, the launcher has already told the user
-    if not isinstance(runtime, LocalRuntime) or job.stages > 1 or job.parties:
-        why = "worker 0 trains over the network"
+    if not (CAN_FORK and isinstance(runtime, LocalRuntime)) or job.stages > 1 or job.parties:
+        why = "worker 0 trains over the network" if CAN_FORK else "the comparison needs Linux"
         why = "the run has --layout" if job.stages > 1 else "the run has --local-parties" if job.parties else why
         return [], partial(report_skipped_check, worker, why, notify_user) if worker.rank == 0 else None
     first_step_check = FirstStepCheck(worker, models, notify_user) if worker.rank == 0 else None

@@ -18,6 +18,7 @@ from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.extensions.first_step.dataset_samples import SampleReader
 from paceline.protocol.messages import DatasetSamples
+from paceline.system.operating_system import CAN_FORK
 
 _SAMPLES_TIMEOUT_S = 0.4
 _MAX_LOADERS = 4
@@ -46,6 +47,9 @@ class InputReporter(Extension):
                 is_stream = isinstance(loader.dataset, IterableDataset)
                 self._datasets.append(None if is_stream else self._sample_reader.read_samples(loader.dataset))
         if not self._has_reported:
+            if not (CAN_FORK or self._runtime.job.has_data_per_host):
+                text = "samples are not compared with other machines' on macOS and Windows; files and packages are"
+                self._runtime.show_notice(text)
             self._send_report(is_complete=False)
 
     def before_real_step(self) -> None:

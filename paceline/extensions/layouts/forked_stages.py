@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -28,6 +27,7 @@ from paceline.network.tensor_channel import TensorChannel
 from paceline.system import segment
 from paceline.system.prctl import set_process_name
 from paceline.system.process_memory import return_freed_memory_to_os
+from paceline.system.processes import kill_process
 
 _ALIGNMENT_BYTES = 64
 # Descriptor that sets ``tensor.data`` even if the tensor's class overrides ``data``.
@@ -158,7 +158,7 @@ class ForkedStages:
         stage = PipelineStage(
             stage_index, self._stage_assignments[stage_index - 1], self._layers, prev_channel, next_channel
         )
-        set_process_name(f"{Path('/proc/self/comm').read_text().strip()}.{stage_index}")
+        set_process_name(f"{Path('/proc/self/comm').read_text(encoding='utf-8').strip()}.{stage_index}")
         stage.free_other_stages_parameters()
         torch.set_autocast_enabled("cpu", False)  # each batch enables autocast again if it needs it
         with suspend_activation_checkpointing():
@@ -182,13 +182,13 @@ class RunningStages:
         if isinstance(error, ChannelClosedError):
             sys.stderr.write("a process that computes layers of this worker has died, so the worker ends\n")
             sys.stderr.flush()
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_process(os.getpid())
         if error is not None:  # the stages are still busy with this batch, so the next batch starts new stages
             self.close()
 
     def close(self) -> None:
         for pid in self.pids:
-            os.kill(pid, signal.SIGKILL)
+            kill_process(pid)
             os.waitpid(pid, 0)
         for channel in self._channels if self.pids else ():
             channel.close()

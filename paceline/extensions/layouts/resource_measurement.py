@@ -19,7 +19,7 @@ from paceline.extensions.layouts.host_partitioning import HostPartitioner, Layer
 from paceline.extensions.layouts.layer_calls import force_eager_mode
 from paceline.extensions.layouts.layer_tracing import LayerChain
 from paceline.system import host_limits
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 from paceline.system.process_memory import return_freed_memory_to_os
 
 _MATRIX_SIZE = 256

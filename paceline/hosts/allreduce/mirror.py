@@ -28,6 +28,7 @@ from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol.hosts import host_aggregation_rules, mirror_messages
 from paceline.system import segment
+from paceline.system.operating_system import SYSTEM_NAME
 
 # How often a waiting worker asks the coordinator whether the other workers of its host are alive.
 _POLL_INTERVAL_S = 2.0
@@ -43,10 +44,10 @@ class CallPendingError(Exception):
 
 
 def arithmetic_fingerprint() -> str:
-    """Describes this host's CPU and torch build. Processes with equal descriptions get bitwise equal results."""
+    """Describes this host's system, CPU and torch build. Equal descriptions mean bitwise equal results."""
     sparse_kernels = "torch's" if compiled.c_library is None else "compiled"
     cpu = torch.backends.cpu.get_cpu_capability().replace("DEFAULT", platform.machine())  # ARM has that name too
-    return f"{cpu}, torch {torch.__version__}, rows {sparse_kernels}"
+    return f"{SYSTEM_NAME}, {cpu}, torch {torch.__version__}, rows {sparse_kernels}"
 
 
 def register_param_and_state_buffers(

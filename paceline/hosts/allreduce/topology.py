@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
+from paceline.system.peer_memory import offer_memory
 
 _POLL_INTERVAL_S = 0.01
 
@@ -66,7 +66,7 @@ class Topology:
 
     def publish_mirror_handle(self, rank: int, optimizer_index: int, descriptor: int) -> None:
         """Publishes the handle with which this host's workers open their shared copy of the parameters."""
-        self.publish_to_store(f"mirror/{rank}/{optimizer_index}", f"{os.getpid()} {descriptor}")
+        self.publish_to_store(f"mirror/{rank}/{optimizer_index}", " ".join(map(str, offer_memory(descriptor))))
 
     def find_mirror_handle(self, local_root: int, optimizer_index: int) -> tuple[int, int] | None:
         """Returns the process ID and file descriptor of the parameter memory that worker ``local_root`` shares with the

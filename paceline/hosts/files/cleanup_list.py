@@ -5,11 +5,12 @@ If all are killed, the next run or ``paceline clean`` finds the list.
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from paceline.system.file_locks import lock_bytes, unlock_bytes
 
 
 class CleanupList:
@@ -28,14 +29,14 @@ class CleanupList:
         with ExitStack() as exit_stack:
             with suppress(OSError):  # without a lock, the paths stay
                 lock = exit_stack.enter_context(self._lock_path.open("a+b"))
-                fcntl.lockf(lock, fcntl.LOCK_SH)
+                lock_bytes(lock.fileno(), is_shared=True)
                 exit_stack.callback(self._remove_if_last, lock.fileno(), remove)
             yield
 
     def _remove_if_last(self, lock_fd: int, remove: Callable[[str], None]) -> None:
         with suppress(OSError):
-            fcntl.lockf(lock_fd, fcntl.LOCK_UN)  # else two processes that end together would each see the other
-            fcntl.lockf(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            unlock_bytes(lock_fd)  # else two processes that end together would each see the other
+            lock_bytes(lock_fd, wait=False)
             for path in reversed(self._list_path.read_bytes().split(b"\0")[:-1]):
                 with suppress(OSError):
                     remove(os.fsdecode(path))

@@ -7,11 +7,12 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from paceline.hosts.files.file_listing import walk_files
+from paceline.hosts.files.file_listing import is_valid_path, walk_files
 from paceline.hosts.files.file_requests import FileFrame, ListPaths, OfferPaths, decode_json, encode_json
 from paceline.network.files.file_protocol import FileEntry
 from paceline.network.files.file_server import FileServer
-from paceline.protocol.hosts.file_plan import FileStatus, is_normalized
+from paceline.protocol.drives import without_drive
+from paceline.protocol.hosts.file_plan import FileStatus
 
 
 class DiskSource:
@@ -21,7 +22,7 @@ class DiskSource:
     def __init__(
         self, is_served: Callable[[str], bool], locate: Callable[[str], str] = str, start_ns: float = math.inf
     ) -> None:
-        self._is_served: Callable[[str], bool] = lambda path: is_normalized(path) and is_served(path)
+        self._is_served: Callable[[str], bool] = lambda path: is_valid_path(path) and is_served(path)
         self._locate = locate
         self._start_ns = start_ns
         self._server = FileServer()
@@ -47,6 +48,6 @@ class DiskSource:
 
     def _offer(self, path: str) -> FileEntry | None:
         try:
-            return self._server.offer(path[1:], self._locate(path)) if self._is_served(path) else None
+            return self._server.offer(without_drive(path)[1:], self._locate(path)) if self._is_served(path) else None
         except OSError:
             return None

@@ -14,6 +14,7 @@ from paceline.hosts.files.file_requests import Source
 from paceline.hosts.files.local_copies import LocalCopies
 from paceline.network.files.file_protocol import FileEntry, FileTransferError
 from paceline.network.tcp_connection import TransferDetector
+from paceline.protocol.drives import without_drive
 from paceline.protocol.hosts.file_plan import FileStatus
 
 _PROGRESS_INTERVAL_S = 5.0
@@ -83,7 +84,9 @@ class FileCopier:
             if entry and has_content(path, entry):
                 self._location_by_version[path, status] = path
             elif entry:
-                entry_by_path[path] = entry._replace(name=path[1:])  # the source does not choose where a file goes
+                entry_by_path[path] = entry._replace(
+                    name=without_drive(path)[1:]
+                )  # the source does not choose where a file goes
         if not entry_by_path:
             return
         self._client.announce_copy(source, [missing[path].path for path in entry_by_path])

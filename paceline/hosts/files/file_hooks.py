@@ -16,11 +16,15 @@ from weakref import WeakSet
 
 from paceline.core.patches import patch_list
 from paceline.core.process.directory_entries import DirectoryEntries
+from paceline.core.process.path_checks import route_path_checks_through_stat
 from paceline.core.process.user_traceback import is_script_frame
 from paceline.errors import HostError
 from paceline.hosts.files.path_resolver import Access
 from paceline.hosts.files.worker_files import WorkerFiles
 from paceline.protocol.hosts.file_plan import FileStatus
+from paceline.system.file_io import DIRECTORY_FLAG, WRITE_FLAGS, is_directory_unhooked
+from paceline.system.paths import abspath
+from paceline.system.users import group_id, user_id
 
 _SUBPROCESS_EVENTS = frozenset({"subprocess.Popen", "os.system"})
 _AUDITED_EVENTS = _SUBPROCESS_EVENTS | {
@@ -43,6 +47,7 @@ class FileHooks:
         patch_list.REMOTE_LOOKUPS.wrap("lstat", self._lstat)
         patch_list.REMOTE_LOOKUPS.wrap("listdir", self._listdir)
         patch_list.REMOTE_LOOKUPS.wrap("scandir", self._scandir)
+        route_path_checks_through_stat()
         patch_list.REMOTE_FILES.wrap("open", self._open)
         for name, keyword in (("torch.load", "f"), ("jit.load", "f"), ("safe_open", "filename")):
             patch_list.REMOTE_FILES.wrap_with_imports(name, partial(self._load, keyword))
@@ -61,7 +66,7 @@ class FileHooks:
         if not isinstance(file, str | os.PathLike) or dir_fd not in (None, -1) or self._files.is_busy:
             return None
         try:
-            path = os.path.abspath(os.fsdecode(file))
+            path = abspath(os.fsdecode(file))
         except OSError:  # the working directory is gone
             return None
         is_shared = file != "" and "\0" not in path and self._files.is_shared_path(path)
@@ -141,17 +146,17 @@ class FileHooks:
         match event:
             case "open" | "sqlite3.connect" if path := self._find_script_path(args[0]):
                 flags = args[2] if event == "open" else os.O_RDWR
-                if not flags & (os.O_CREAT | os.O_WRONLY | os.O_DIRECTORY):
+                if not flags & (os.O_CREAT | os.O_WRONLY | DIRECTORY_FLAG):
                     if flags & os.O_RDWR:  # a machine may keep its own database
                         self._files.resolve(path, Access.READ)
                     else:
                         self._fetch_in_place(path)
-                if flags & os.O_ACCMODE and not os.access(f"{path}/", os.F_OK):  # ``tempfile`` opens directories
+                if flags & WRITE_FLAGS and not is_directory_unhooked(path):  # ``tempfile`` opens directories
                     self._files.record_write(path, is_append=bool(flags & os.O_APPEND))
             case "os.mkdir" if path := self._find_script_path(args[0], args[2]):
                 self._files.record_new_directory(path)
             case "os.remove" | "shutil.rmtree" | "os.rename" if path := self._find_script_path(args[0], args[-1]):
-                if event == "os.rename" and os.access(f"{path}/", os.F_OK):
+                if event == "os.rename" and is_directory_unhooked(path):
                     self._files.fetch(Path(path))
                 elif not os.access(path, os.F_OK):
                     self._files.resolve(path, Access.REMOVE if event == "os.remove" else Access.READ)
@@ -204,6 +209,6 @@ class _RemoteEntry:
 
 
 def _make_stat_result(file: FileStatus) -> os.stat_result:
-    fields = (stat.S_IFREG | 0o644, abs(hash(file.path)), 0, 1, os.getuid(), os.getgid(), file.size_bytes)
+    fields = (stat.S_IFREG | 0o644, abs(hash(file.path)), 0, 1, user_id(), group_id(), file.size_bytes)
     times = [time for time in (file.mtime_ns // 10**9, file.mtime_ns / 1e9, file.mtime_ns) for _ in range(3)]
     return os.stat_result((*fields, *times))

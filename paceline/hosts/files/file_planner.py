@@ -24,6 +24,7 @@ from paceline.errors import format_names, format_warning
 from paceline.events import RunInfo
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, decide_copy_time, is_withheld, walk_files
 from paceline.hosts.files.listed_paths import add_listed_paths
+from paceline.protocol.drives import is_absolute
 from paceline.protocol.hosts.file_plan import (
     CACHE_ROOTS,
     NATIVE_SUFFIXES,
@@ -34,8 +35,11 @@ from paceline.protocol.hosts.file_plan import (
     PathRole,
     is_hidden_below,
     is_within,
+    path_below,
 )
 from paceline.run_lock import AGENTS_DIRECTORY
+from paceline.system.operating_system import HAS_CASE_SENSITIVE_NAMES
+from paceline.system.paths import abspath, getcwd, join_path, normpath, realpath, relpath, with_slashes
 
 _MAX_PREFETCH_BYTES = 100_000_000  # of one named file or directory
 _MAX_PREFETCH_FILES = 10_000
@@ -50,8 +54,8 @@ def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) ->
     project = [roots["work"], _local_path(snapshot, os.path.dirname(snapshot.script) or ".")]
     excluded = [*_list_excluded_patterns(job)]
     excluded += map(_absolute_pattern, source.find_assigned_strings("HF_TOKEN_PATH"))
-    excluded += [*filter(os.path.exists, map(os.path.realpath, excluded))]
-    excluded.append(f"{glob.escape(os.path.abspath(job.run_dir))}/*/{AGENTS_DIRECTORY}")  # it has a job key
+    excluded += [*filter(os.path.exists, map(realpath, excluded))]
+    excluded.append(f"{glob.escape(abspath(job.run_dir))}/*/{AGENTS_DIRECTORY}")  # it has a job key
     excluded += [f"{glob.escape(roots['datasets'])}/*.{suffix}" for suffix in ("lock", "incomplete")]
     has_shared_data = not job.has_data_per_host
     if has_shared_data:
@@ -59,18 +63,25 @@ def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) ->
     else:
         directories = [roots["hub"], roots["torch"]]
         excluded.append(f"{glob.escape(roots['hub'])}/datasets--*")
-    plan = FilePlan(roots, {}, tuple(directories), tuple(dict.fromkeys(excluded)), has_shared_data)
+    plan = FilePlan(
+        roots,
+        {},
+        tuple(directories),
+        tuple(dict.fromkeys(excluded)),
+        has_shared_data,
+        ignores_case=not HAS_CASE_SENSITIVE_NAMES,
+    )
     if plan.has_shared_data or job.engine == "ssh":
         _add_paths_from_script(plan, job, snapshot, source, project)
     for path in snapshot.hashes | snapshot.data_hashes if plan.has_shared_data else ():
         if not plan.serves_input(local_path := _local_path(snapshot, path)):
             plan.role_by_path[local_path] = PathRole.INPUT
     if job.begin_with is not None:
-        plan.role_by_path[os.path.abspath(job.begin_with)] = PathRole.INPUT
+        plan.role_by_path[abspath(job.begin_with)] = PathRole.INPUT
     for pattern in job.include_files:
         plan.role_by_path.update(dict.fromkeys(_expand_pattern(pattern), PathRole.INCLUDED))
     contents = withhold_private_files(snapshot, plan).for_remote_hosts(job).contents
-    sources = {*map(os.path.abspath, modules), *(_local_path(snapshot, path) for path in contents)}
+    sources = {*map(abspath, modules), *(_local_path(snapshot, path) for path in contents)}
     plan = replace(plan, source_paths=frozenset(sources))
     add_listed_paths(plan)
     return plan
@@ -79,7 +90,9 @@ def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) ->
 def is_withheld_by_job(job: Job, path: str) -> bool:
     """True for a file of the user's that ``--exclude-files`` names, or that holds a token. A pattern such as ``*.txt``
     does not reach into a Python environment in the project."""
-    return is_user_file(path) and is_withheld(FilePlan({}, {}, (), _list_excluded_patterns(job)), path)
+    return is_user_file(path) and is_withheld(
+        FilePlan({}, {}, (), _list_excluded_patterns(job), ignores_case=not HAS_CASE_SENSITIVE_NAMES), path
+    )
 
 
 def iter_first_copy(plan: FilePlan) -> Iterator[str]:
@@ -100,8 +113,8 @@ def file_option_warnings(job: Job, modules: Sequence[str]) -> list[str]:
         for pattern in job.include_files
         if not any(map(os.path.exists, _expand_pattern(pattern)))
     ]
-    needed = map(os.path.abspath, [*modules, *filter(None, [job.begin_with])])
-    if names := [os.path.relpath(path) for path in needed if is_withheld_by_job(job, path)]:
+    needed = map(abspath, [*modules, *filter(None, [job.begin_with])])
+    if names := [relpath(path) for path in needed if is_withheld_by_job(job, path)]:
         what = f"the script needs {format_names(names)}, which other machines do not get"
         fix = "put it on each machine yourself, or remove it from --exclude-files"
         warnings.append(format_warning(what, why="--exclude-files names it", fix=fix))
@@ -111,7 +124,7 @@ def file_option_warnings(job: Job, modules: Sequence[str]) -> list[str]:
 def withhold_private_files(snapshot: FileSnapshot, plan: FilePlan) -> FileSnapshot:
     """Returns the snapshot for other machines. Leaves out the files that travel only if a script reads them: outputs,
     hidden files, those outside the project, and those that a variable names."""
-    variable_paths = {os.path.abspath(os.path.expanduser(value)) for value in os.environ.values()}
+    variable_paths = {abspath(os.path.expanduser(value)) for value in os.environ.values()}
     project = (snapshot.directory, os.path.dirname(snapshot.script))
 
     def is_private(path: str) -> bool:
@@ -139,18 +152,18 @@ def _add_paths_from_script(
 ) -> None:
     arguments = {word.rpartition("=")[2] for word in snapshot.args}
     accessed = source.find_accessed_paths()
-    read = {os.path.abspath(path) for path in accessed.read if not path.endswith(WEIGHT_SUFFIXES)}
-    outputs = (accessed.written - read) | {*map(os.path.abspath, source.find_output_options())}
+    read = {abspath(path) for path in accessed.read if not path.endswith(WEIGHT_SUFFIXES)}
+    outputs = (accessed.written - read) | {*map(abspath, source.find_output_options())}
     run_times_ns = _find_earlier_run_times(job, snapshot.script)
     for word in sorted(word for word in source.find_path_candidates() if word.isprintable()):
-        path = os.path.abspath(os.path.expanduser(word))
+        path = abspath(os.path.expanduser(word))
         if word in arguments and os.path.isabs(word):  # after a failover, the file may be in a copy
-            path = os.path.normpath(plan.roots["copy"].rstrip("/") + path)
+            path = normpath(path_below(plan.roots["copy"], path))
         is_too_wide = any(is_within(directory, path) for directory in (*project, *plan.roots.values()))
         if not word or is_too_wide or not os.path.exists(path) or not (is_user_path(Path(path)) or word in arguments):
             continue
         # Hidden and absolute paths in the source are often credentials, or one machine's own files.
-        is_portable = word in arguments or not word.startswith(("/", "~"))
+        is_portable = word in arguments or not (is_absolute(with_slashes(word)) or word.startswith("~"))
         if path in outputs:
             plan.role_by_path[path] = PathRole.OUTPUT
         elif job.engine != "ssh" or plan.is_hidden(path) or not is_portable or plan.find_cache(path):
@@ -194,13 +207,13 @@ def _find_earlier_run_times(job: Job, script: str) -> list[range]:
 
 def _local_path(snapshot: FileSnapshot, path: str) -> str:
     """Returns where a file of the snapshot is on this machine, which may have taken the run over."""
-    return os.path.abspath(os.path.relpath(path, snapshot.directory or "."))
+    return abspath(relpath(path, snapshot.directory or "."))
 
 
 def _expand_pattern(pattern: str) -> list[str]:
-    path = os.path.abspath(os.path.expanduser(pattern))
+    path = abspath(os.path.expanduser(pattern))
     matches = [] if os.path.exists(path) else glob.glob(os.path.expanduser(pattern), recursive=True)
-    return [*map(os.path.abspath, matches)] or [path]
+    return [*map(abspath, matches)] or [path]
 
 
 def _list_excluded_patterns(job: Job) -> tuple[str, ...]:
@@ -209,7 +222,7 @@ def _list_excluded_patterns(job: Job) -> tuple[str, ...]:
 
 def _absolute_pattern(pattern: str) -> str:
     """As in a shell, the pattern is relative to the working directory; but ``*`` also matches a slash."""
-    path = os.path.abspath(os.path.expanduser(pattern))
+    path = abspath(os.path.expanduser(pattern))
     if os.path.exists(path):
         return path
-    return os.path.normpath(os.path.join(glob.escape(os.getcwd()), os.path.expanduser(pattern)))
+    return normpath(join_path(glob.escape(getcwd()), os.path.expanduser(pattern)))

@@ -7,10 +7,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from paceline.errors import HostError
 from paceline.hosts.files import file_requests as requests
 from paceline.hosts.files.file_requests import FileConnection, FileFrame, Source, decode_json, encode_json
 from paceline.network.files.file_fetching import fetch_files
-from paceline.network.files.file_protocol import FileEntry
+from paceline.network.files.file_protocol import FileEntry, FileTransferError, check_names_differ, check_system_name
+from paceline.protocol.drives import without_drive
 from paceline.protocol.hosts.file_plan import FileStatus, is_normalized, is_within
 
 T = TypeVar("T")
@@ -35,7 +37,14 @@ class FileRequester(ABC):
 
     def list_paths(self, source: Source, path: str, depth: int, settled_ns: int = 0) -> list[FileStatus]:
         files = self.call(requests.ListPaths(path, depth, settled_ns), list[FileStatus], source)
-        return [file for file in files if is_normalized(file.path) and is_within(file.path, path)]
+        files = [file for file in files if is_normalized(file.path) and is_within(file.path, path)]
+        try:
+            for file in files:
+                check_system_name(without_drive(file.path))
+            check_names_differ(file.path for file in files)
+        except FileTransferError as error:
+            raise HostError(f"files cannot be copied: {error}", fix="rename them, or use --exclude-files") from None
+        return files
 
     def offer_paths(self, source: Source, paths: list[str]) -> list[FileEntry | None]:
         entries: list[FileEntry | None] = self.call(requests.OfferPaths(paths), list[FileEntry | None], source)

@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import shutil
@@ -23,7 +22,11 @@ from pathlib import Path
 
 from paceline.hosts.files.cleanup_list import CleanupList
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
-from paceline.protocol.hosts.file_plan import FileStatus, is_within, iter_path_and_parents
+from paceline.protocol.hosts.file_plan import FileStatus, is_within, iter_path_and_parents, path_below
+from paceline.system.file_clock import change_time_ns, stored_time_ns
+from paceline.system.file_io import create_link, is_link_to, open_file, replace_file
+from paceline.system.file_locks import lock_bytes
+from paceline.system.paths import getcwd, join_path, normpath, realpath
 
 _DIRECTORY_MARK = "directory"
 
@@ -50,18 +53,21 @@ class LocalCopies:
         self.fetched_directory = f"{directory}/{arrivals_name}"
         self._cleanup_list = CleanupList(f"{directory}/placed")
 
+    def fetched_path(self, path: str) -> str:
+        return path_below(self.fetched_directory, path)
+
     def find_owner(self, path: str) -> Owner:
         try:
             status = os.stat(path)
         except OSError:
             return Owner.NOBODY
-        real_path = os.path.realpath(path)
+        real_path = realpath(path)
         if os.access(self._mark_path(real_path, _stat_signature(status)), os.F_OK):
             return Owner.PACELINE
         is_in_copy = is_within(real_path, self._directory)
         if stat.S_ISDIR(status.st_mode):
             return Owner.PACELINE if is_in_copy else Owner.USER
-        if status.st_ctime_ns >= self._run_start_ns:
+        if change_time_ns(status) >= self._run_start_ns:
             return Owner.THIS_RUN
         return Owner.EARLIER_RUN if is_in_copy else Owner.USER
 
@@ -69,20 +75,20 @@ class LocalCopies:
         return any(file.is_new for file in walk_files(path, UNLIMITED_DEPTH, start_ns=self._run_start_ns))
 
     def is_in_copy(self, path: str) -> bool:
-        return is_within(os.path.realpath(os.path.dirname(path)), self._directory)
+        return is_within(realpath(os.path.dirname(path)), self._directory)
 
     def find_current_copy(self, path: str, wanted: FileStatus) -> str | None:
         """Returns where this machine has the file, judging by size and time, as rsync does."""
-        for candidate in (path, self.fetched_directory + path):
+        for candidate in (path, self.fetched_path(path)):
             with suppress(OSError):
                 status = os.stat(candidate)
-                if (status.st_size, status.st_mtime_ns) == (wanted.size_bytes, wanted.mtime_ns):
+                if (status.st_size, status.st_mtime_ns) == (wanted.size_bytes, stored_time_ns(wanted.mtime_ns)):
                     return candidate
         return None
 
     def place(self, path: str) -> str:
         """Moves a fetched file to ``path``, if it may. Returns where the file is."""
-        fetched = self.fetched_directory + path
+        fetched = self.fetched_path(path)
         temporary = f"{os.path.dirname(path)}/.paceline-{os.urandom(4).hex()}"
         try:
             if not self._make_room(path):
@@ -90,11 +96,11 @@ class LocalCopies:
             # Mark first: another worker would take an unmarked file for one that the script has written.
             self._mark(path, _stat_signature(os.stat(fetched)))
             with suppress(OSError):
-                os.replace(fetched, path)
+                replace_file(fetched, path)
                 return path
             shutil.copy2(fetched, temporary)  # another file system
             self._mark(path, _stat_signature(os.stat(temporary)))
-            os.replace(temporary, path)
+            replace_file(temporary, path)
         except OSError:
             with suppress(OSError):
                 os.unlink(temporary)
@@ -104,7 +110,7 @@ class LocalCopies:
 
     def link(self, path: str) -> str:
         """Makes ``path`` a link to the fetched file until the run's end, if it may. Returns where the file is."""
-        fetched = self.fetched_directory + path
+        fetched = self.fetched_path(path)
         with suppress(OSError):
             self.mark_copy(fetched)
             if self._is_link_to_fetched(path):
@@ -112,13 +118,14 @@ class LocalCopies:
             if self._make_room(path):
                 self._cleanup_list.add(path)
                 Path(path).unlink(missing_ok=True)
-                os.symlink(fetched, path)
+                self._mark(path, _stat_signature(os.stat(fetched)))  # for a hard link
+                create_link(fetched, path)
                 return path
         return fetched
 
     def delete_at_end(self, path: str) -> None:
-        self.mark_copy(self.fetched_directory + path)
-        self._cleanup_list.add(self.fetched_directory + path)
+        self.mark_copy(self.fetched_path(path))
+        self._cleanup_list.add(self.fetched_path(path))
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
@@ -137,8 +144,8 @@ class LocalCopies:
                 os.makedirs(directory, 0o700, exist_ok=True)
                 self._cleanup_list.add(directory)
         except OSError:
-            os.makedirs(self.fetched_directory + path, exist_ok=True)
-            return self.fetched_directory + path
+            os.makedirs(self.fetched_path(path), exist_ok=True)
+            return self.fetched_path(path)
         return path
 
     def mark_directory(self, path: str) -> None:
@@ -154,7 +161,7 @@ class LocalCopies:
             self._written_mark(real_path).write_bytes(os.fsencode(real_path) * is_only_copy)
 
     def is_marked_written(self, path: str) -> bool:
-        return self._written_mark(os.path.realpath(path)).exists()
+        return self._written_mark(realpath(path)).exists()
 
     def discard(self, path: str, *, keeps_used_directories: bool = True) -> None:
         """Deletes the copies at or below ``path``, and what earlier runs have written in the copy of the project. A
@@ -163,7 +170,7 @@ class LocalCopies:
         is_link = self._is_link_to_fetched(path)
         with suppress(OSError):
             if not (is_link and owner is Owner.THIS_RUN):
-                os.unlink(self.fetched_directory + path)
+                os.unlink(self.fetched_path(path))
         with suppress(OSError):
             if is_link and owner is not Owner.THIS_RUN:
                 os.unlink(path)
@@ -172,10 +179,10 @@ class LocalCopies:
             elif owner is Owner.PACELINE and not os.path.isdir(path):
                 os.unlink(path)
             elif owner is Owner.PACELINE:
-                is_old = os.stat(path).st_ctime_ns < self._run_start_ns
+                is_old = change_time_ns(os.stat(path)) < self._run_start_ns
                 for name in os.listdir(path):
                     self.discard(f"{path}/{name}", keeps_used_directories=keeps_used_directories)
-                if (is_old or not keeps_used_directories) and not is_within(os.getcwd(), path):
+                if (is_old or not keeps_used_directories) and not is_within(getcwd(), path):
                     os.rmdir(path)
 
     @contextmanager
@@ -184,7 +191,7 @@ class LocalCopies:
         self._create_directories()
         with open(self._lock_path, "wb") as file:
             with suppress(OSError):  # some network file systems have no locks
-                fcntl.lockf(file, fcntl.LOCK_EX)
+                lock_bytes(file.fileno())
             yield
 
     def _make_room(self, path: str) -> bool:
@@ -199,13 +206,15 @@ class LocalCopies:
 
     def _back_up_replaced_file(self, path: str) -> None:
         """Deletes a file that the first machine has got, and moves any other."""
-        mark = self._written_mark(os.path.realpath(path))
+        mark = self._written_mark(realpath(path))
         if mark.exists() and not mark.read_bytes():
             os.unlink(path)
             return
-        target = f"{self._directory}/replaced/{self._run_start_ns // 10**9}{path.removeprefix(self._directory)}"
+        target = path_below(
+            f"{self._directory}/replaced/{self._run_start_ns // 10**9}", path.removeprefix(self._directory)
+        )
         os.makedirs(os.path.dirname(target), exist_ok=True)
-        os.replace(path, target)
+        replace_file(path, target)
         if mark.exists():
             self.mark_written(target, is_only_copy=True)
             mark.unlink()
@@ -215,21 +224,21 @@ class LocalCopies:
             owner = self.find_owner(path)
             os.unlink(path)
             if owner not in (Owner.PACELINE, Owner.NOBODY):  # the script has written through the link
-                shutil.move(self.fetched_directory + path, path)
+                shutil.move(self.fetched_path(path), path)
         elif os.path.isdir(path):
-            if not is_within(os.getcwd(), path):
+            if not is_within(getcwd(), path):
                 os.rmdir(path)
         elif is_within(path, self.fetched_directory) and self.find_owner(path) is Owner.PACELINE:
             os.unlink(path)
 
     def _is_link_to_fetched(self, path: str) -> bool:
-        return os.path.islink(path) and os.readlink(path) == self.fetched_directory + path
+        return is_link_to(path, self.fetched_path(path))
 
     def _mark(self, path: str, version: str) -> None:
         directory, name = os.path.split(path)
-        mark = self._mark_path(os.path.join(_resolve_directory(directory), name), version)
+        mark = self._mark_path(join_path(_resolve_directory(directory), name), version)
         self._create_directories()
-        os.close(os.open(mark, os.O_CREAT | os.O_WRONLY, 0o600))
+        os.close(open_file(mark, os.O_CREAT | os.O_WRONLY, 0o600))
 
     def _mark_path(self, real_path: str, version: str) -> str:
         return f"{self._directory}/placed/{_hash_text(f'{version} {real_path}')}"
@@ -240,21 +249,21 @@ class LocalCopies:
     def _create_directories(self) -> None:
         if not os.access(f"{self._directory}/written", os.F_OK):
             for name in ("..", ".", "placed", "written"):
-                os.makedirs(os.path.normpath(f"{self._directory}/{name}"), 0o700, exist_ok=True)
+                os.makedirs(normpath(f"{self._directory}/{name}"), 0o700, exist_ok=True)
 
 
 def _resolve_directory(path: str) -> str:
-    """A cached ``os.path.realpath``. A repeated call costs one ``stat`` instead of one for each parent directory."""
+    """A cached ``realpath``. A repeated call costs one ``stat`` instead of one for each parent directory."""
     try:
         status = os.stat(path)
     except OSError:
-        return os.path.realpath(path)
+        return realpath(path)
     return _cached_real_path(path, status.st_dev, status.st_ino)
 
 
 @lru_cache(maxsize=4096)
 def _cached_real_path(path: str, _device: int, _inode: int) -> str:
-    return os.path.realpath(path)
+    return realpath(path)
 
 
 def _hash_text(text: str) -> str:

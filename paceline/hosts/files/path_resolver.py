@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shlex
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum, auto
@@ -30,6 +29,7 @@ from paceline.hosts.files.local_copies import LocalCopies, Owner
 from paceline.hosts.files.related_files import RelatedFiles
 from paceline.hosts.files.remote_listings import RemoteListings
 from paceline.hosts.files.script_file_client import ScriptFileClient
+from paceline.protocol.drives import with_drive
 from paceline.protocol.hosts.file_plan import (
     NATIVE_SUFFIXES,
     WEIGHT_SUFFIXES,
@@ -40,6 +40,10 @@ from paceline.protocol.hosts.file_plan import (
     iter_path_and_parents,
     translate_path,
 )
+from paceline.system.file_clock import has_mtime, stored_time_ns
+from paceline.system.file_io import open_file
+from paceline.system.paths import relpath
+from paceline.system.shell_words import quote_word
 
 _MAX_LISTED_WEIGHTS_BYTES = 1_000_000  # larger files are rather checkpoints than samples
 _MAX_CHECKED_FILES = 32  # a directory from which the script reads more saved files holds samples
@@ -97,7 +101,7 @@ class PathResolver:
             if self._is_on_source or is_own or not self._find_input_names(path):
                 continue
             if owner is Owner.NOBODY and self._plan.find_role(name) is PathRole.LARGE_INPUT:
-                text = _LARGE_INPUT_NOTE.format(path=shlex.quote(os.path.relpath(name, self._plan.roots["work"])))
+                text = _LARGE_INPUT_NOTE.format(path=quote_word(relpath(name, self._plan.roots["work"])))
                 self._client.notify_user(text, text)
             if not (self._plan.is_prefetched(name) or owner is Owner.PACELINE):
                 continue
@@ -205,7 +209,7 @@ class PathResolver:
         return self._plan.has_shared_data or self._roots["copy"] != "/"  # else this machine has the project's data
 
     def _resolve_input(self, path: str, access: Access) -> ResolvedPath:
-        for location in (path, self._copies.fetched_directory + path) if self._client.source.is_after_failover else ():
+        for location in (path, self._copies.fetched_path(path)) if self._client.source.is_after_failover else ():
             if os.path.exists(location):
                 return ResolvedPath(location)
         if not (names := self._find_input_names(path)):
@@ -250,7 +254,7 @@ class PathResolver:
         if not status or status.is_new or self._copier.differs_from_source("inputs", path, status):
             what = f"{self._host_name} reads {_format_path(path)} of an earlier run"
             why = "the first machine does not have that file, or has another version"
-            fix = f"on {self._host_name}: rm {shlex.quote(path)}; or name it in --exclude-files to keep it"
+            fix = f"on {self._host_name}: rm {quote_word(path)}; or name it in --exclude-files to keep it"
             self._client.notify_user(format_warning(what, why=why, fix=fix), f"{os.path.dirname(path)} is older")
 
     def _is_settled(self, status: FileStatus) -> bool:
@@ -269,7 +273,7 @@ class PathResolver:
         if self._plan.find_role(status.path) is PathRole.INCLUDED:
             return owner is not Owner.THIS_RUN
         if owner is Owner.EARLIER_RUN:  # an unmarked one may be a module, or belong to the copy of a run
-            return self._copies.is_marked_written(path) or os.stat(path).st_mtime_ns < status.mtime_ns
+            return self._copies.is_marked_written(path) or os.stat(path).st_mtime_ns < stored_time_ns(status.mtime_ns)
         return owner in (Owner.NOBODY, Owner.PACELINE)
 
     def _may_fill(self, directory: str) -> bool:
@@ -315,7 +319,7 @@ class PathResolver:
         ):
             return None
         # Worker 0 may broadcast a path in its own copy of the project, as Lightning does.
-        in_copy = path.partition(f"/paceline/{self._client.source.copy_name}/files")[2]
+        in_copy = with_drive(path.partition(f"/paceline/{self._client.source.copy_name}/files")[2])
         names = (*translate_path(path, self._roots, self._plan.roots), in_copy)
         return next((name for name in names if name in saved), None)
 
@@ -331,7 +335,7 @@ class PathResolver:
             if access is Access.READ and owner is not Owner.THIS_RUN:
                 self._report_withheld_file(path, saved_ns)
             return ResolvedPath(path)
-        has_version = owner is Owner.THIS_RUN or (owner is not Owner.NOBODY and os.stat(path).st_mtime_ns == saved_ns)
+        has_version = owner is Owner.THIS_RUN or has_mtime(path, saved_ns)
         if access is Access.READ and self._is_sample(path) and has_version:
             return ResolvedPath(path)  # without a round trip
         status = self._saved.find_status(name)
@@ -369,10 +373,10 @@ class PathResolver:
         fix = "remove it from --exclude-files"
         if not self._plan.has_shared_data:
             why = "with --data own, what a script saves stays on its machine"
-            fix = f"--include-files {shlex.quote(os.path.relpath(path))}"
+            fix = f"--include-files {quote_word(relpath(path))}"
         if not os.path.exists(path):
             text = f"another worker has saved this file, but {self._host_name} does not get it: {why} (fix: {fix})"
-            raise FileNotFoundError(errno.ENOENT, text, os.path.relpath(path))
+            raise FileNotFoundError(errno.ENOENT, text, relpath(path))
         if _is_older(path, saved_ns):
             self._warn(path, "an older", why, fix)
 
@@ -399,7 +403,7 @@ class PathResolver:
             return ResolvedPath(self._copies.make_directory(path))
         if access is Access.REMOVE:  # an empty file serves as well
             self._copies.make_directory(os.path.dirname(path))
-            os.close(os.open(path, os.O_CREAT | os.O_WRONLY, 0o600))
+            os.close(open_file(path, os.O_CREAT | os.O_WRONLY, 0o600))
             return ResolvedPath(path)
         if not self._copier.locate(path, status):
             if access is Access.STAT and path.endswith(WEIGHT_SUFFIXES):
@@ -439,7 +443,7 @@ class PathResolver:
             return self._copies.place(path) if is_in_project else self._copies.link(path)
         self._copies.delete_at_end(path)
         needs_link = is_in_project or name.endswith(NATIVE_SUFFIXES) or self._plan.find_role(name) is PathRole.INCLUDED
-        return self._copies.link(path) if needs_link else self._copies.fetched_directory + path
+        return self._copies.link(path) if needs_link else self._copies.fetched_path(path)
 
 
 def _without_home(roots: dict[str, str]) -> dict[str, str]:
@@ -448,8 +452,8 @@ def _without_home(roots: dict[str, str]) -> dict[str, str]:
 
 
 def _format_path(path: str) -> str:
-    return min(os.path.relpath(path), path, key=len)
+    return min(relpath(path), path, key=len)
 
 
 def _is_older(path: str, time_ns: int) -> bool:
-    return os.path.exists(path) and os.stat(path).st_mtime_ns < time_ns
+    return os.path.exists(path) and os.stat(path).st_mtime_ns < stored_time_ns(time_ns)

@@ -21,20 +21,23 @@ from msgspec.structs import replace
 
 from paceline.errors import HostError, format_names, format_warning
 from paceline.hosts.files.file_copier import FileCopier, has_content
-from paceline.hosts.files.file_listing import is_withheld
+from paceline.hosts.files.file_listing import is_valid_path, is_withheld
 from paceline.hosts.files.file_requester import FileRequester
 from paceline.hosts.files.file_requests import FileConnection, FileFrame, ListPaths, PublishSavedFiles, Source
 from paceline.hosts.files.local_copies import LocalCopies, Owner
 from paceline.network.files.file_protocol import FileEntry
 from paceline.network.link import LinkEndedError
-from paceline.protocol.hosts.file_plan import FilePlan, FileStatus, is_normalized, is_within
+from paceline.protocol.drives import without_drive
+from paceline.protocol.hosts.file_plan import FilePlan, FileStatus, is_within
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.saved_files import SavedVersions, Writer
+from paceline.system.file_clock import has_mtime
+from paceline.system.paths import realpath, relpath
 
 T = TypeVar("T")
 
 REPLACED_DIRECTORY = "replaced"  # in the run's directory
-MODULE_SUFFIXES = (".py", ".pyc", ".so")  # these could shadow a package that the next run imports
+MODULE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".pyw")  # these could shadow a package that the next run imports
 _MAX_TEMPORARY_BYTES = 100_000_000  # a larger file in the temporary directory is a cache, not a result
 _BATCH_FILES = 1000
 
@@ -136,9 +139,7 @@ class ResultCollector:
         with self._lock:
             files = [*self._versions.iter_uncollected()]
         places = [
-            f"{writer.host}:{file.location}"
-            for path, writer, file in files
-            if not (os.path.isfile(path) and os.stat(path).st_mtime_ns == file.mtime_ns)
+            f"{writer.host}:{file.location}" for path, writer, file in files if not has_mtime(path, file.mtime_ns)
         ]
         return f"these files stay on other machines: {format_names(sorted(places))}" if places else ""
 
@@ -171,7 +172,7 @@ class ResultCollector:
         self._location_by_path |= {path: location or path for path, location in locations.items()}
         for path, status in statuses.items():
             with suppress(OSError):  # a file with the same content was not copied, and would pass for an older version
-                if locations[path] == path and os.stat(path).st_mtime_ns != status.mtime_ns and self._may_place(path):
+                if locations[path] == path and not has_mtime(path, status.mtime_ns) and self._may_place(path):
                     os.utime(path, ns=(status.mtime_ns, status.mtime_ns))
                     self._copies.mark_copy(path)
         return locations
@@ -183,22 +184,22 @@ class ResultCollector:
                 if self._copies.find_owner(path) is Owner.USER:
                     self._back_up_replaced_file(path)
                 return self._copies.place(path)
-        return self._copies.fetched_directory + path
+        return self._copies.fetched_path(path)
 
     def _may_transfer(self, path: str) -> bool:
-        return is_normalized(path) and self._plan.serves_saved_file(path) and not is_withheld(self._plan, path)
+        return is_valid_path(path) and self._plan.serves_saved_file(path) and not is_withheld(self._plan, path)
 
     def _may_place(self, path: str) -> bool:
         owner = self._copies.find_owner(path)
         if (
             not self._may_transfer(path)
-            or path.endswith(MODULE_SUFFIXES)
+            or path.lower().endswith(MODULE_SUFFIXES)
             or os.path.isdir(path)
             or owner is Owner.THIS_RUN
         ):
             return False
         if self._is_insecure:
-            real_path = os.path.realpath(path)
+            real_path = realpath(path)
             is_visible = is_within(real_path, self._plan.roots["work"]) and not self._plan.is_hidden(real_path)
             return is_visible and owner is not Owner.USER
         with self._lock:
@@ -212,12 +213,12 @@ class ResultCollector:
     def _back_up_replaced_file(self, path: str) -> None:
         assert self.run_directory is not None
         directory = self.run_directory / REPLACED_DIRECTORY
-        target = directory / path.removeprefix(self._plan.roots["work"] + "/").lstrip("/")
+        target = directory / without_drive(path.removeprefix(self._plan.roots["work"] + "/")).lstrip("/")
         while os.path.lexists(target):  # from before a resume
             target = target.with_name(f"{target.name}~")
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.move(path, target)
-        text = f"the older files that results of other machines replace are kept in {os.path.relpath(directory)}"
+        text = f"the older files that results of other machines replace are kept in {relpath(directory)}"
         self._notify_user(text, text)
 
     def _list_peers(self, path: str) -> list[_WorkerFileRequester]:

@@ -24,11 +24,14 @@ from paceline.protocol.hosts.file_plan import (
     PathRole,
     is_hidden_below,
     is_within,
+    path_below,
     translate_path,
 )
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.saved_files import SavedFile, Writer
 from paceline.run_lock import AGENTS_DIRECTORY
+from paceline.system.file_clock import change_time_ns
+from paceline.system.paths import realpath
 
 _MAX_WATCHED_PATHS = 100
 _LAST_RECONNECT_TIMEOUT_S = 5.0  # short, since the script may have ended because the coordinator is lost
@@ -94,7 +97,7 @@ class SavePublisher:
         """Publishes what native code, a subprocess or a killed worker 0 may have written. Raises HostError."""
         for path, known_ns in self._ctime_ns_by_watched_path.items():
             with suppress(OSError):
-                if (ctime_ns := os.stat(path).st_ctime_ns) != known_ns:
+                if (ctime_ns := change_time_ns(os.stat(path))) != known_ns:
                     self._ctime_ns_by_watched_path[path] = ctime_ns
                     if os.path.isfile(path) or (not known_ns and self._plan.role_by_path[path] is PathRole.OUTPUT):
                         self.record_write(path, is_append=True)
@@ -167,7 +170,7 @@ class SavePublisher:
                 if not is_changed or (path in changes and not is_overwritten):
                     continue
                 if path == top or (self._is_script_path(path) and not self._is_copy(path)):
-                    changes[path] = SavedFile(mtime_ns, os.path.realpath(path), is_overwritten)
+                    changes[path] = SavedFile(mtime_ns, realpath(path), is_overwritten)
         return changes
 
     def _is_copy(self, path: str) -> bool:
@@ -205,6 +208,6 @@ class SavePublisher:
         return is_saved and not is_withheld(self._plan, self._locate(name))
 
     def _locate(self, name: str) -> str:
-        paths = [*translate_path(name, self._plan.roots, self._roots), self._roots["copy"].rstrip("/") + name]
+        paths = [*translate_path(name, self._plan.roots, self._roots), path_below(self._roots["copy"], name)]
         published = [path for path in paths if path in self._published_by_path]
         return next(filter(os.path.exists, published or paths), paths[0])

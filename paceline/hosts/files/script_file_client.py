@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import mmap
-import os
 import threading
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -16,7 +15,8 @@ from paceline.hosts.files.file_requests import FileConnection, FileFrame, Source
 from paceline.network.connect import connect
 from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts.saved_files import SavedFileList
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
+from paceline.system.processes import register_at_fork
 
 T = TypeVar("T")
 ClientArguments = tuple[tuple[str, int], str, bytes | None, dict[str, str]]
@@ -51,7 +51,7 @@ class ScriptFileClient(FileRequester):
         self.roots = roots or find_roots()
         self.is_on_source = self.source.host_id == host_id() and self.roots == self.source.plan.roots
         self.refresh_saved_files()
-        os.register_at_fork(after_in_child=self._reset_after_fork)
+        register_at_fork(after_in_child=self._reset_after_fork)
 
     @property
     def arguments(self) -> ClientArguments:

@@ -6,7 +6,6 @@ worker --"inputs"--> this machine's disk
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,6 +28,7 @@ from paceline.protocol.hosts.file_plan import CopyTime, is_within
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.saved_files import SavedFile, SavedFileList, Writer
 from paceline.system.file_clock import read_file_clock_ns
+from paceline.system.paths import abspath, relpath
 
 SAVED_FILES_LOG = "logs/saved-files.log"  # among the logs, so that the standby has it too
 _CLOSE_TIMEOUT_S = 0.1
@@ -76,7 +76,7 @@ class ScriptFileServer:
         with self._lock, suppress(OSError), self._log_path.open("rb") as log:
             for line in log:
                 with suppress(InvalidMessageError):  # a line that a kill has cut off
-                    self._add_publication(_rename_paths(_decode_log_line(line), os.path.abspath), is_from_log=True)
+                    self._add_publication(_rename_paths(_decode_log_line(line), abspath), is_from_log=True)
                     self._description = replace(self._description, is_resumed=True)
         self._has_run_started.set()
 
@@ -162,9 +162,7 @@ class ScriptFileServer:
             has_changed = self.results.add(publication, is_from_log=is_from_log)
             self._saved_files.add({path: self.results.find_current_mtime_ns(path) for path in publication.files})
             if has_changed and self._log_path and not is_from_log:
-                line = _rename_paths(
-                    publication, lambda path: os.path.relpath(path, work) if is_within(path, work) else path
-                )
+                line = _rename_paths(publication, lambda path: relpath(path, work) if is_within(path, work) else path)
                 with suppress(OSError), self._log_path.open("ab") as log:
                     log.write(requests.encode_json(line) + b"\n")
 

@@ -25,6 +25,7 @@ from paceline.hosts.files.save_publisher import SavePublisher
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.protocol.hosts.saved_files import Writer
 from paceline.system.file_clock import read_file_clock_ns
+from paceline.system.paths import abspath, is_kernel_path
 
 T = TypeVar("T")
 
@@ -73,7 +74,9 @@ class WorkerFiles(file_sharing.FileSharing):
         return bool(getattr(self._thread_state, "is_busy", False))
 
     def is_shared_path(self, path: str) -> bool:
-        return is_user_file(f"{path}/") and not path.startswith(("/proc/", "/sys/", self._copies.fetched_directory))
+        return is_user_file(f"{path}/") and not (
+            is_kernel_path(path) or path.startswith(self._copies.fetched_directory)
+        )
 
     def call_locked(self, function: Callable[[], T], default: T) -> T:
         """Returns ``default`` after the run's end, and in a copy of the worker, which must not use the network."""
@@ -101,7 +104,7 @@ class WorkerFiles(file_sharing.FileSharing):
         return self.call_locked(lambda: self.resolver.list_remote_entries(path), {})
 
     def fetch(self, path: Path) -> Path:
-        absolute = os.path.abspath(path)
+        absolute = abspath(path)
         location = self.resolve(absolute, Access.READ).location
         for entry in self.list_remote_entries(absolute) if os.path.isdir(location) else ():
             self.fetch(path / entry)
@@ -119,9 +122,9 @@ class WorkerFiles(file_sharing.FileSharing):
             self.publisher.record_write(path, is_append=is_append)
 
     def record_save(self, path: Path) -> None:
-        self._provide_parent(os.path.abspath(path))
+        self._provide_parent(abspath(path))
         if self._is_worker:
-            self.publisher.record_save(os.path.abspath(path))
+            self.publisher.record_save(abspath(path))
 
     def record_new_directory(self, path: str) -> None:
         self._provide_parent(path)

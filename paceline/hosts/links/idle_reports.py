@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.process.process_context import ProcessContext
@@ -21,10 +20,9 @@ from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerConnected
 from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol.hosts.remote_messages import ActivityReport, IdleReport, SpeedMeasured
 from paceline.protocol.messages import SpeedReport
-from paceline.system.process_stats import ProcessActivity, measure_activity
+from paceline.system.process_stats import PROC, ProcessActivity, measure_activity
 
 _POLL_INTERVAL_S = 1.0
-_PROC = Path("/proc")
 
 
 class IdleTimer:
@@ -53,13 +51,13 @@ def start_idle_reporter(link: Link, channel: ProxyChannel) -> None:
 
 
 def _report_idle_time(link: Link, channel: ProxyChannel) -> None:
-    idle = IdleTimer(time.monotonic(), measure_activity(_PROC, os.getpid()))
+    idle = IdleTimer(time.monotonic(), measure_activity(PROC, os.getpid()))
     transfers = TransferDetector()
     pause = threading.Event()
     channel.speed_meter.add_link(link, sender=link.settings.identity.rank, receiver=None)
     with suppress(LinkEndedError):
         while not (pause.wait(_POLL_INTERVAL_S) or channel.finished or link.end_reason):
-            idle_s = idle.update(time.monotonic(), measure_activity(_PROC, os.getpid()), is_exempt=channel.is_in_call)
+            idle_s = idle.update(time.monotonic(), measure_activity(PROC, os.getpid()), is_exempt=channel.is_in_call)
             if idle_s >= _POLL_INTERVAL_S:
                 link.send(IdleReport(idle_s))
             if (is_transferring := transfers.poll() > 0) or idle.was_active:

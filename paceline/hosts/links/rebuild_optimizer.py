@@ -19,6 +19,7 @@ from paceline.core.params.flat_layout import (
 from paceline.errors import ConfigError
 from paceline.network.tensor_inbox import MAX_INBOX_BYTES, ReceivedOptimizerState, make_meta_optimizer_state
 from paceline.protocol.hosts.rpc_methods import OptimizerDescription, ParameterDescription
+from paceline.system.segment import allocate_lazily
 
 
 def rebuild_optimizer(description: OptimizerDescription) -> tuple[optim.Optimizer, dict[int, str], set[int]]:
@@ -105,7 +106,7 @@ def _make_lazy_zeros(entry: ParameterDescription | ParameterEntry) -> torch.Tens
     size_bytes = validate_tensor_descriptions([entry])
     if size_bytes < mmap.PAGESIZE:
         return zeros_strided(entry.shape, entry.stride, entry.dtype)
-    pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    pages = allocate_lazily(size_bytes)
     return torch.frombuffer(pages, dtype=DTYPES_BY_NAME[entry.dtype]).as_strided_(entry.shape, entry.stride)
 
 

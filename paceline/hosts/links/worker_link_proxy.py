@@ -38,7 +38,8 @@ from paceline.protocol import messages
 from paceline.protocol.coordinator import format_worker_name
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import PeerIdentity
-from paceline.system.system_calls import pidfd_kill, pidfd_open, wait_readable
+from paceline.system.processes import ProcessHandle
+from paceline.system.system_calls import wait_readable
 
 _POLL_INTERVAL_S = 0.1  # how often a waiting proxy checks whether the run is being stopped
 _STOP_REASON_TIMEOUT_S = 1.0
@@ -141,15 +142,15 @@ class WorkerConnection:
         self._launcher_channel = context.channel
         self._hang_timeout_s = context.job.hang_timeout
         self._has_forwarded_stop = False
-        self.worker_pidfd = -1  # descriptor (pidfd) of the worker's process, if it is on this host
+        self.worker_process: ProcessHandle | None = None  # if the worker is on this host
         self.worker_uses_shared_memory = False  # True if the worker uses the coordinator's memory
         self.on_part_message: Callable[[remote_messages.PartOffered | remote_messages.PartChunk], None] = lambda _: None
 
-    def open_worker_pidfd(self, pid: int) -> None:
-        """Opens a pidfd for the worker's process, which must run on this host."""
+    def open_worker_process(self, pid: int) -> None:
+        """The worker must run on this host."""
         self._run_state.is_on_this_host[self.rank] = 1
-        with suppress(OSError, OverflowError):
-            self.worker_pidfd = pidfd_open(pid)
+        with suppress(OSError, OverflowError, ValueError):
+            self.worker_process = ProcessHandle(pid)
 
     def raise_if_replaced(self) -> None:
         """Raises WorkersLost if another process has connected as this worker."""
@@ -244,10 +245,9 @@ class WorkerConnection:
     def kill_and_make_lost_error(self, reason: str) -> WorkersLost:
         """Returns the error for a lost worker. Kills the worker if it maps the coordinator's memory, so that it cannot
         write there later."""
-        if self.worker_pidfd >= 0 and self.worker_uses_shared_memory:
-            with suppress(ProcessLookupError):
-                pidfd_kill(self.worker_pidfd)
-            wait_readable([self.worker_pidfd], _KILL_TIMEOUT_S)
+        if self.worker_process is not None and self.worker_uses_shared_memory:
+            self.worker_process.kill()
+            self.worker_process.wait(_KILL_TIMEOUT_S)
         return WorkersLost(
             f"{format_worker_name(self.rank, self._run_state.host_name(self.rank))} is lost: {reason}",
             why="the worker's process has ended, its machine is down, or the network is interrupted",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -37,6 +36,7 @@ from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import OptimizerCalls, OptimizerDescription, PushedGradientsInfo
+from paceline.system.peer_memory import offer_memory
 
 
 class ProxyOptimizerHandler(OptimizerCalls):
@@ -256,7 +256,7 @@ def _wrap_remote_optimizer(
     if description.is_on_standby_host and not (dist_optimizer.spec.batches_per_step or runtime.job.is_ddp_script):
         proxy_optimizer.sender.standby = ProxyStandby(runtime, index, channel)
     if shares_memory or description.may_map_memory:
-        proxy_optimizer.route.memory_handle = os.getpid(), collectives.open_memory_fd
+        proxy_optimizer.route.memory_handle = offer_memory(collectives.open_memory_fd)
     return proxy_optimizer, proxy_optimizer.route.memory_handle if shares_memory else None
 
 

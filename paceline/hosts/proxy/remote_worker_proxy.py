@@ -60,6 +60,7 @@ from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcMethods
 from paceline.protocol.schedule import SchedulerSeek
 from paceline.system.prctl import set_process_name
+from paceline.system.processes import process_exists
 
 _LOST_NOTICE_DELAY_S = 3.0  # the user is told of a lost worker only if it has not reconnected within this time
 
@@ -134,8 +135,8 @@ def _try_adopt_worker(context: ProcessContext, channel: WorkerConnection, send_d
     process: RemoteProcessInfo = msgspec.structs.astuple(call)[0]
     sock = None
     if can_adopt_worker(process, context.job):
-        channel.open_worker_pidfd(process.pid)
-        sock = send_descriptors(process) if channel.worker_pidfd >= 0 else None
+        channel.open_worker_process(process.pid)
+        sock = send_descriptors(process) if channel.worker_process and channel.worker_process.pidfd >= 0 else None
         channel.worker_uses_shared_memory = sock is not None
     with channel.raise_on_disconnect():
         channel.link.send(remote_messages.RpcResponse(remote_messages.RemoteStatus(), sock is not None))
@@ -202,7 +203,7 @@ def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: Pro
                     why=f"its process has ended, or cannot reach {endpoints.host}; its output has the reason",
                     fix=f"test it: paceline doctor --listen here, then there: paceline doctor --peer {endpoints.host}",
                 )
-            elif not is_restart and not os.path.exists(f"/proc/{endpoints.starter_pid}"):
+            elif not is_restart and not process_exists(endpoints.starter_pid):
                 raise HostError(f"{name} did not connect, and the process that was to start it has ended")
 
 

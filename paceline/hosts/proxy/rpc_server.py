@@ -57,7 +57,8 @@ from paceline.protocol.hosts.rpc_methods import (
 )
 from paceline.protocol.lockstep import RankCalls
 from paceline.protocol.loop_calls import LoopCalls
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
+from paceline.system.peer_memory import offer_memory
 from paceline.system.process_memory import return_freed_memory_to_os
 from paceline.system.system_calls import memfd_create
 
@@ -219,7 +220,7 @@ class WorkerProxy(ProxyCalls):
     def get_run_config(self, host: str, pid: int) -> dict[str, Any]:
         is_colocated = host == host_id()
         if is_colocated and pid != os.getpid():
-            self._channel.open_worker_pidfd(pid)
+            self._channel.open_worker_process(pid)
         return {
             "job": encode_job(self._context.job),
             "directory": str(self._context.directory),
@@ -234,7 +235,7 @@ class WorkerProxy(ProxyCalls):
             "setup": self._runtime.saved_setup_record,
             "scalings": table_scalings.saved_scalings,
             # The worker tries to open this file descriptor, to find out whether it can map the coordinator's memory.
-            "try": (os.getpid(), memfd_create("paceline-door")) if is_colocated else None,
+            "try": offer_memory(memfd_create("paceline-door")) if is_colocated else None,
         }
 
     def _wait_for_server_addresses(self) -> dict[int, tuple[str, int]]:

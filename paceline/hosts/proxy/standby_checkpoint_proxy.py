@@ -15,6 +15,7 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts import mirror_messages
+from paceline.system.file_io import read_at
 
 _MAX_HISTORY_BYTES_PER_STEP = 1 << 16  # at most this many bytes of past ``run.sum`` results are sent per step
 
@@ -51,7 +52,7 @@ class ProxyStandby:
         with suppress(OSError):  # there is no file before the first ``run.sum``
             if (end := os.stat(self._reduce_history_path).st_size) > start:
                 with open(self._reduce_history_path, "rb") as file:
-                    data = os.pread(file.fileno(), min(end - start, _MAX_HISTORY_BYTES_PER_STEP), start)
+                    data = read_at(file.fileno(), min(end - start, _MAX_HISTORY_BYTES_PER_STEP), start)
         self._sent_reduce_history_bytes += len(data)
         self.described_step = step
         self.may_hold_step = True

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import mmap
-
 from paceline.core.memory.worker_slot import WorkerSlot
 from paceline.errors import format_warning
 from paceline.system.host_limits import page_cache_capacity_bytes
-from paceline.system.process_memory import return_freed_memory_to_os
-from paceline.system.segment import HUGE_PAGE_BYTES
-from paceline.system.system_calls import libc
+from paceline.system.process_memory import discard_shared_pages, return_freed_memory_to_os
 
 
 class SlotReleaser:
@@ -34,7 +30,7 @@ class SlotReleaser:
     def release(self) -> None:
         """Frees the gradient even if the last step has used it. Has the precondition of ``after_step``."""
         for vector in self._slot.gradient.values():
-            _free_shared_pages(vector.data_ptr(), vector.nbytes)
+            discard_shared_pages(vector.data_ptr(), vector.nbytes)
         return_freed_memory_to_os()  # of the steps in which this proxy has updated a shard
 
 
@@ -50,11 +46,3 @@ def missing_memory_warning(slot: WorkerSlot, num_remote_workers: int) -> str:
         why="after a fault, and while a worker has no batch, it receives the gradient of each remote worker",
         fix="put the machine with the most memory first, or use fewer workers",
     )
-
-
-def _free_shared_pages(address: int, size_bytes: int) -> None:
-    """Frees the whole huge pages within a range of shared memory, for all processes. They read as zeros afterwards."""
-    start = -(-address // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
-    stop = (address + size_bytes) // HUGE_PAGE_BYTES * HUGE_PAGE_BYTES
-    if start < stop:
-        libc().madvise(start, stop - start, mmap.MADV_REMOVE)  # if the kernel refuses, the pages just stay

@@ -1,6 +1,6 @@
 """Lets a worker use the run's shared memory directly if torchrun or Ray has started it on the coordinator's host.
 
-    worker --register: address of a Unix socket--> link --> proxy (remote_worker_proxy.py)
+    worker --register: address of a local socket--> link --> proxy (remote_worker_proxy.py)
     worker <-- Unix socket: descriptors of the launcher's channel, the run state and the log -- proxy
 
 At first, each worker connects to a proxy process, as workers on other hosts do. The proxy sends this worker the run's
@@ -11,10 +11,8 @@ stopped one. So a worker that counts as dead cannot write to shared memory any m
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
-import struct
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -41,11 +39,13 @@ from paceline.hosts.links.worker_link_proxy import WorkerConnection, read_stop_r
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcCall, RpcMethods, make_rpc_stub
-from paceline.system.map_via_proc import host_id
-from paceline.system.signals import cancel_kill_on_peer_close, kill_on_peer_close
+from paceline.system.host_identity import host_id
+from paceline.system.local_sockets import LocalListener, connect_locally
+from paceline.system.operating_system import CAN_SIGNAL_ON_CLOSE
+from paceline.system.processes import kill_process
+from paceline.system.signals import cancel_kill_on_peer_close, kill_self_on_peer_close
 from paceline.system.system_calls import wait_readable
 
-_UCRED_STRUCT = struct.Struct("3i")  # layout of the kernel's struct ucred: pid, uid, gid
 _HANDOFF_TIMEOUT_S = 5.0  # how long a worker and its proxy wait for each other on their Unix socket
 _POLL_INTERVAL_S = 1.0
 # the status byte that a worker sends when it exits: success or failure
@@ -61,7 +61,7 @@ def can_adopt_worker(process: RemoteProcessInfo, job: Job) -> bool:
     is_colocated = process.host == host_id() and process.pid != os.getpid()
     # A worker that averages gradients with other hosts needs a proxy, and cannot get one when the run grows.
     is_reducer = process.may_span_hosts and job_allows_allreduce(job, process.num_planned_workers)
-    return is_colocated and not is_reducer and job.server_hosts <= 1
+    return CAN_SIGNAL_ON_CLOSE and is_colocated and not is_reducer and job.server_hosts <= 1
 
 
 def send_run_descriptors(
@@ -69,23 +69,23 @@ def send_run_descriptors(
 ) -> socket.socket | None:
     """Sends a worker its setup and the run's file descriptors. Returns the socket on which the worker will report its
     end. Returns None if the worker cannot be reached, or another process answers."""
-    sock = socket.socket(socket.AF_UNIX)
     try:
-        sock.settimeout(_HANDOFF_TIMEOUT_S)
-        sock.connect(process.socket_address)
-        if _peer_credentials(sock) != (process.pid, os.geteuid()):
-            raise PermissionError
-        Channel(sock).send(messages.AdoptWorker(setup), descriptors)
-    except (OSError, ChannelClosedError):
-        sock.close()
+        sock, pid = connect_locally(process.socket_address.decode(), _HANDOFF_TIMEOUT_S)
+    except (OSError, ValueError):
         return None
-    return sock
+    with suppress(OSError, ChannelClosedError):
+        if pid == process.pid:
+            Channel(sock).send(messages.AdoptWorker(setup), descriptors)
+            return sock
+    sock.close()
+    return None
 
 
 def wait_for_adopted_worker_exit(sock: socket.socket, proxy_channel: WorkerConnection) -> None:
     """Waits for the worker's end. Raises WorkersLost if its process has died, and SystemExit if its script has raised
     an exception."""
-    while not wait_readable([sock.fileno(), proxy_channel.worker_pidfd], _POLL_INTERVAL_S):
+    assert proxy_channel.worker_process is not None
+    while not wait_readable([sock.fileno(), proxy_channel.worker_process.pidfd], _POLL_INTERVAL_S):
         proxy_channel.raise_if_replaced()
     sock.setblocking(False)
     try:
@@ -105,22 +105,18 @@ def wait_for_adopted_worker_exit(sock: socket.socket, proxy_channel: WorkerConne
 def request_adoption(proxy_channel: ProxyChannel, rank: int, topology: Topology) -> AdoptedWorker | None:
     """Makes this process use the run's shared memory instead of a proxy, and closes the link to the proxy. Returns None
     if the worker needs the proxy. Raises RankInUseError, HostError."""
-    with socket.socket(socket.AF_UNIX) as listener:
-        address = b"\0paceline-" + os.urandom(16).hex().encode()  # a Linux abstract socket address, which needs no file
-        listener.bind(address)
-        listener.listen(1)
+    address = f"paceline-{os.urandom(16).hex()}"
+    with LocalListener(address) as listener:
         proxy: RpcMethods = make_rpc_stub(lambda call: _call_proxy(proxy_channel, call))
         process = RemoteProcessInfo(
-            host_id(), os.getpid(), address, topology.may_span_hosts, topology.num_planned_workers
+            host_id(), os.getpid(), address.encode(), topology.may_span_hosts, topology.num_planned_workers
         )
         if not proxy.register(process):
             return None
         proxy_channel.finished = True
         listener.settimeout(_HANDOFF_TIMEOUT_S)
         try:
-            sock, _ = listener.accept()
-            if _peer_credentials(sock)[1] != os.geteuid():
-                raise PermissionError("another user has connected")
+            sock = listener.accept_own_user()
             message, (channel, run_state, log) = Channel(sock).receive()
         except (OSError, ChannelClosedError) as error:
             raise HostError(f"worker {rank} could not get the run's shared memory: {error}") from None
@@ -156,7 +152,7 @@ class AdoptedWorker:
         self.job = context.job
         self.directory = context.directory
         self.finished = False
-        _kill_self_on_peer_close(sock)
+        kill_self_on_peer_close(sock.fileno())
 
     @property
     def _current_worker_or_runtime(self) -> contexts.CurrentWorker:
@@ -177,7 +173,7 @@ class AdoptedWorker:
         instead. Any thread may call this method.
         """
         if may_restart and self.context.run_state.has_unreplaced_worker:
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_process(os.getpid())
         with suppress(ChannelClosedError):
             self.context.channel.send(messages.Interrupt(1))
         self.context.run_state.set_interrupt(signal.SIGTERM)  # the script may end before the launcher does this
@@ -224,16 +220,3 @@ class AdoptedWorker:
         with suppress(OSError):
             self._proxy_socket.send(exit_status)
         self._proxy_socket.close()
-
-
-def _kill_self_on_peer_close(sock: socket.socket) -> None:
-    kill_on_peer_close(sock.fileno(), os.getpid())
-    poll = select.poll()
-    poll.register(sock, select.POLLRDHUP)
-    if poll.poll(0):  # the other end closed before the kernel was told to kill this process
-        os.kill(os.getpid(), signal.SIGKILL)
-
-
-def _peer_credentials(sock: socket.socket) -> tuple[int, int]:
-    pid, user, _ = _UCRED_STRUCT.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED_STRUCT.size))
-    return pid, user

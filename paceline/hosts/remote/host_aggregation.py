@@ -46,7 +46,7 @@ from paceline.protocol.hosts import mirror_messages, regrouping_rules
 from paceline.protocol.hosts.pace_choice import Route
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sync_steps import NEVER_STEP
-from paceline.system.map_via_proc import can_map_process_fd, map_process_fd
+from paceline.system.peer_memory import can_map_process_fd, map_process_fd
 from paceline.system.process_memory import return_freed_memory_to_os
 
 _VOTE_TIMEOUT_S = 45.0

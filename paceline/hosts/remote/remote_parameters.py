@@ -35,7 +35,7 @@ from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo
-from paceline.system.map_via_proc import map_process_fd
+from paceline.system.peer_memory import map_process_fd
 
 
 class RemoteOptimizer(DistOptimizerBase):

@@ -46,6 +46,8 @@ from paceline.protocol.hosts import server_protocol
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.mirror_messages import ApplyStep
 from paceline.protocol.update_log import STEP, LogEntry
+from paceline.system.file_io import replace_file
+from paceline.system.processes import process_exists
 
 
 def run_server_proxy(forked: ForkArguments) -> None:
@@ -93,8 +95,8 @@ def proxy_remote_server(context: ProcessContext, endpoints: ProxyEndpoints, repo
         report_state_to_starter(report_fd, f"s{rank}", STATE_CONNECTED)
         address.parent.mkdir(exist_ok=True)
         unfinished = address.with_suffix(".new")  # renamed when complete, so that readers never see a partial file
-        unfinished.write_text(f"{server_address.host} {server_address.port}")
-        unfinished.rename(address)
+        unfinished.write_text(f"{server_address.host} {server_address.port}", encoding="utf-8")
+        replace_file(unfinished, address)
         embedding_start.call_when_embeddings_are_placed(
             context,
             lambda placement: link.send(server_protocol.StartEmbeddingServers(placement, context.directory.name)),
@@ -108,7 +110,7 @@ def read_server_addresses(directory: Path, servers: Sequence[int]) -> dict[int, 
     by_server = {}
     for server in servers:
         with suppress(FileNotFoundError):
-            host, port = _address_file(directory, server).read_text().split()
+            host, port = _address_file(directory, server).read_text(encoding="utf-8").split()
             by_server[server] = host, int(port)
     return by_server if len(by_server) == len(servers) else None
 
@@ -151,7 +153,7 @@ class _ServerProxy:
                 match poll_link_event(self.inbox, self._run_state):
                     case PeerMessage(link=link, message=server_protocol.ServerAddress() as server_address):
                         return link, server_address
-                    case None if not os.path.exists(f"/proc/{starter_pid}"):
+                    case None if not process_exists(starter_pid):
                         raise HostError(f"server {self._rank} did not connect, and what was to start it has ended")
                 self.raise_if_failed()
 

@@ -24,6 +24,11 @@ from paceline.network.files.file_protocol import (
     check_name,
 )
 from paceline.network.files.range_reader import RangeReader
+from paceline.system.file_clock import change_time_ns
+from paceline.system.file_io import open_file, replace_file
+from paceline.system.file_locks import lock_file, unlock_file
+from paceline.system.operating_system import CAN_REMOVE_OPEN_FILES
+from paceline.system.paths import join_path
 
 if TYPE_CHECKING:
     from paceline.network.files.file_channel import FileChannel
@@ -86,7 +91,7 @@ def fetch_files(
                     chunks = reader.iter_chunks(range_by_hash[entry.sha256].size_bytes)
                     _append_and_verify(partial, entry, report_progress(chunks))
                 _set_mode_and_time(partial, entry)
-                os.replace(partial, tree.prepare_path(entry.name))
+                replace_file(partial, tree.prepare_path(entry.name))
                 stored_by_hash[entry.sha256] = entry
     return missing
 
@@ -138,7 +143,7 @@ class ConfinedDirectory:
                 os.unlink(path)
             os.makedirs(path, exist_ok=True)
             self._real_directories.add(directory)
-        return os.path.join(self.root, name)
+        return join_path(self.root, name)
 
 
 @contextmanager
@@ -153,28 +158,30 @@ def _lock_partial_directory(root: str) -> Iterator[str]:
         finally:
             with suppress(OSError):
                 for file in list(os.scandir(directory)):
-                    if file.name != "lock" and file.stat().st_ctime < time.time() - _MAX_PARTIAL_AGE_S:
+                    if file.name != "lock" and change_time_ns(file.stat()) / 1e9 < time.time() - _MAX_PARTIAL_AGE_S:
                         os.unlink(file)
                 os.unlink(lock_path)
                 os.rmdir(directory)
+    if not CAN_REMOVE_OPEN_FILES:
+        with suppress(OSError):  # another fetch has the lock open
+            os.unlink(lock_path)
+            os.rmdir(directory)
 
 
 @contextmanager
 def _open_and_lock(path: str) -> Iterator[None]:
-    import fcntl  # imported late, since Windows does not have it
-
     while True:  # the previous holder removes the file and its directory
         with suppress(FileExistsError):
             os.mkdir(os.path.dirname(path), 0o700)
         if os.path.islink(os.path.dirname(path)):
             raise FileTransferError(f"{os.path.dirname(path)} is a symbolic link")
         try:
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            descriptor = open_file(path, os.O_RDWR | os.O_CREAT, 0o600, follow_symlinks=False)
         except FileNotFoundError:
             continue
         try:
             with suppress(OSError):  # some network file systems have no locks
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
+                lock_file(descriptor)
             is_current = False
             with suppress(OSError):
                 is_current = os.path.samestat(os.fstat(descriptor), os.stat(path))
@@ -183,7 +190,7 @@ def _open_and_lock(path: str) -> Iterator[None]:
                 return
         finally:
             with suppress(OSError):  # closing would not unlock while a forked child has the descriptor
-                fcntl.flock(descriptor, fcntl.LOCK_UN)
+                unlock_file(descriptor)
             os.close(descriptor)
 
 

@@ -16,6 +16,8 @@ import zlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from paceline.system.paths import find_same_file, is_valid_name
+
 CHUNK_BYTES = 1 << 20  # the most that one request may ask for
 MAX_ANSWER_BYTES = CHUNK_BYTES + 1
 # All pending requests together fit into a pipe's 64 KiB, so that the two ends never both wait to write.
@@ -63,6 +65,12 @@ def check_name(name: str) -> None:
         is_valid = False
     if not is_valid or not {"", ".", "..", PARTIAL_DIRECTORY}.isdisjoint(name.split("/")):
         raise FileTransferError(f"{name[:200]!r} is not a path below the directory of the copy")
+    check_system_name(name)
+
+
+def check_system_name(name: str) -> None:
+    if not is_valid_name(name):
+        raise FileTransferError(f"{name[:200]!r} is not a valid file name on this system")
 
 
 def check_entries(entries: Sequence[FileEntry]) -> None:
@@ -86,6 +94,16 @@ def check_entries(entries: Sequence[FileEntry]) -> None:
             directory = directory.rpartition("/")[0]
     if len({entry.name for entry in entries} - directories) < len(entries):
         raise FileTransferError("the list of files has a name twice")
+    check_names_differ([*sorted(directories), *(entry.name for entry in entries)])
+
+
+def check_names_differ(names: Iterable[str]) -> None:
+    """Raises FileTransferError if this system would store two of the files under one name."""
+    same = find_same_file(names)
+    if same:
+        raise FileTransferError(
+            f"{same[0][-200:]!r} and {same[1][-200:]!r} differ only in case, which this system ignores"
+        )
 
 
 def encode_listing(entries: Iterable[FileEntry]) -> bytes:

@@ -23,6 +23,7 @@ from paceline.network.files.file_protocol import (
     encode_answer,
     encode_refusal,
 )
+from paceline.system.file_io import read_at
 
 # A file that is younger may be written again without getting a new modification time, so its hash is not cached.
 _MIN_CACHED_AGE_NS = 20_000_000
@@ -111,7 +112,7 @@ class OpenContent(NamedTuple):
         offset += self.start
         if isinstance(self.source, bytes):
             return self.source[offset : offset + size_bytes]
-        data = os.pread(self.source.fileno(), size_bytes, offset)
+        data = read_at(self.source.fileno(), size_bytes, offset)
         if len(data) < size_bytes:
             raise FileTransferError(f"{self.source.name} was changed while it was copied")
         return data

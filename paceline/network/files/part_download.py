@@ -6,11 +6,11 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from paceline.core.checkpoint.checkpoints import fsync_path
 from paceline.core.checkpoint.host_parts import hash_in_name
 from paceline.network.files.file_channel import FileChannel
 from paceline.network.files.file_fetching import fetch_files
 from paceline.network.files.file_protocol import FileEntry, FileTransferError
+from paceline.system.file_io import fsync_path, replace_file
 
 
 def download_part(
@@ -29,5 +29,5 @@ def download_part(
     staging = directory / f"{entry.name}.new.{rank}"
     fetch_files(channel, [entry], staging, on_progress=on_progress, min_free_bytes=min_free_bytes)
     fsync_path(staging / entry.name)
-    (staging / entry.name).rename(directory / entry.name)
+    replace_file(staging / entry.name, directory / entry.name)
     shutil.rmtree(staging, ignore_errors=True)

@@ -1,4 +1,5 @@
-"""Decides which of the first machine's files other machines may get, and when. All paths are absolute.
+"""Decides which of the first machine's files other machines may get, and when. All paths are absolute, and have
+the form of ``system/paths.py``.
 
 ``FilePlan.decide_copy_time`` decides this for ``--dry-run``, ``paceline invite``, the first copy and the file
 server. It needs a file's real path, so other machines use the plan's other methods to decide what they ask for.
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 import fnmatch
 import re
+import unicodedata
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum, auto
@@ -16,6 +18,7 @@ from functools import cache
 import msgspec
 
 from paceline.errors import format_names
+from paceline.protocol.drives import has_drive, is_absolute, with_drive, without_drive
 
 # Workers see every usual reader of these formats, so such a file need not travel before it is opened.
 WEIGHT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors")
@@ -74,6 +77,7 @@ class FilePlan(msgspec.Struct, frozen=True):
     has_shared_data: bool = True  # False with --data own
     source_paths: frozenset[str] = frozenset()
     listed_paths: dict[str, bool] = {}
+    ignores_case: bool = False  # True if other spellings of a name lead to the same file
 
     def decide_copy_time(self, path: str, real_path: str, *, is_directory: bool = False) -> CopyTime:
         """Returns when other machines get the file. ``real_path`` is ``path`` with all symbolic links resolved."""
@@ -86,10 +90,10 @@ class FilePlan(msgspec.Struct, frozen=True):
     def is_withheld(self, path: str, real_path: str, *, is_directory: bool = False) -> bool:
         """True if the path is never copied: it is excluded, or is one of Hugging Face's token files."""
         has_token_name = any(
-            each.endswith(_TOKEN_SUFFIXES) and self.role_by_path.get(each) is not PathRole.INCLUDED
+            self._fold_case(each).endswith(_TOKEN_SUFFIXES) and self.role_by_path.get(each) is not PathRole.INCLUDED
             for each in (path, real_path)
         )
-        return self.is_excluded(path) or matches_any(real_path, self.excluded) or (has_token_name and not is_directory)
+        return self.is_excluded(path) or self._matches_excluded(real_path) or (has_token_name and not is_directory)
 
     def is_listed(self, real_path: str) -> bool:
         return any(
@@ -104,7 +108,14 @@ class FilePlan(msgspec.Struct, frozen=True):
         return PathRole.INCLUDED if PathRole.INCLUDED in roles else next(iter(roles), None)
 
     def is_excluded(self, path: str) -> bool:
-        return not _UNSERVED_NAMES.isdisjoint(path.split("/")) or matches_any(path, self.excluded)
+        return not _UNSERVED_NAMES.isdisjoint(self._fold_case(path).split("/")) or self._matches_excluded(path)
+
+    def _matches_excluded(self, path: str) -> bool:
+        patterns = tuple(map(self._fold_case, self.excluded)) if self.ignores_case else self.excluded
+        return matches_any(self._fold_case(path), patterns)
+
+    def _fold_case(self, text: str) -> str:
+        return unicodedata.normalize("NFD", text).casefold() if self.ignores_case else text
 
     def serves_input(self, path: str) -> bool:
         is_planned = self.find_role(path) is not None or any(
@@ -159,11 +170,20 @@ class FilePlan(msgspec.Struct, frozen=True):
 def translate_path(path: str, roots: Mapping[str, str], other_roots: Mapping[str, str]) -> list[str]:
     """Returns the paths that ``path`` may have on a machine with ``other_roots``, the most likely first. A path in the
     home directory, for example, may come from ``~`` or be written out."""
-    names = [name for name, root in roots.items() if path.startswith(root) and is_within(path, root)]
+    names = [name for name, root in roots.items() if root == "/" or (path.startswith(root) and is_within(path, root))]
     names.sort(key=lambda name: -len(roots[name]))
     nearest = [name for name in names if roots[name] == roots[names[0]]]
-    rest = path.removeprefix(roots[names[0]].rstrip("/")).rstrip("/") if names else ""
-    return [*dict.fromkeys([*(other_roots[name].rstrip("/") + rest or "/" for name in nearest), path])]
+    root = roots[names[0]].rstrip("/") if names else ""
+    rest = (path.removeprefix(root) if root else without_drive(path)).rstrip("/")
+    moved = (with_drive(other_roots[name].rstrip("/") + rest) or "/" for name in nearest)
+    # On Windows, a script's "/data" is on the current drive.
+    driveless = [path[2:]] if has_drive(path) and not has_drive(other_roots["work"]) else []
+    return [*dict.fromkeys([*moved, *driveless, path])]
+
+
+def path_below(root: str, path: str) -> str:
+    """Returns where another machine's ``path`` is, if the directory ``root`` stands for that machine's "/"."""
+    return path if root in ("", "/") else root + without_drive(path)
 
 
 def merge_into_directories(paths: Iterable[str], kept_apart: Collection[str]) -> set[str]:
@@ -198,7 +218,7 @@ def is_hidden_below(path: str, directory: str) -> bool:
 
 def is_normalized(path: str) -> bool:
     """True for an absolute path without empty parts, ``.`` and ``..``."""
-    return path.startswith("/") and "\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")[1:])
+    return is_absolute(path) and "\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")[1:])
 
 
 def matches_any(path: str, patterns: tuple[str, ...]) -> bool:

@@ -10,7 +10,6 @@ removed, or after ten minutes without a coordinator; the kernel then kills its w
 
 from __future__ import annotations
 
-import select
 import shutil
 import signal
 import socket
@@ -58,6 +57,8 @@ from paceline.starters.agent.local_workers import FAILOVER_MODULE, LocalWorkers
 from paceline.starters.agent.replica_follower import ReplicaFollower, ReplicaSource
 from paceline.starters.agent.session_files import record_takeover
 from paceline.starters.agent.worker_notices import HostLost, ShutdownStarted
+from paceline.system.signals import HANGUP_SIGNALS
+from paceline.system.terminal_io import is_reader_gone
 
 _TICK_INTERVAL_S = 1.0
 _HANDOVER_POLL_INTERVAL_S = 0.02
@@ -108,7 +109,8 @@ class Agent:
         """Blocks until the run is over for this machine."""
         self._replica.start()
         signal.signal(signal.SIGTERM, lambda *_: self._callback_queue.put(self._begin_shutdown))
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM
+        for signum in HANGUP_SIGNALS:
+            signal.signal(signum, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM
         self._write_coordinator_file()
         self._preload()
         next_tick_s = time.monotonic()
@@ -132,7 +134,7 @@ class Agent:
     def _tick(self) -> None:
         election = self._election
         self._control_socket.serve_pending_requests(self._record_stop_request)
-        if not election.has_seen_leader and _is_output_closed():
+        if not election.has_seen_leader and is_reader_gone(sys.stdout):
             election.shut_down()  # the run has ended before this agent started, and the next run needs the port
         self._follow_address_change()
         election.is_checkpoint_unlocked = not is_locked(self._config.run_directory)
@@ -368,8 +370,7 @@ class Agent:
         takeover = FailoverConfig(config, self._name_of(self._coordinator_id[0]), self._needs_last_average)
         parent_socket, child_socket = socket.socketpair()
         with child_socket, worker_socket, (config.agent_directory / "coordinator.log").open("ab") as log:
-            fds = child_socket.fileno(), worker_socket.fileno()
-            process = self._workers.forkserver.fork(FAILOVER_MODULE, takeover, *fds, log=log)
+            process = self._workers.forkserver.fork(FAILOVER_MODULE, takeover, child_socket, worker_socket, log=log)
         self._needs_last_average = False
         channel = AgentCoordinatorChannel(parent_socket)
         self._attach_coordinator(LocalCoordinator(config, self._membership, channel, process))
@@ -379,10 +380,3 @@ class Agent:
         self._replica.awaits_unlock = coordinator.process is None
         coordinator.step_down(reason)
         self._coordinator = None
-
-
-def _is_output_closed() -> bool:
-    """True if the process that has started this one no longer reads its output. False if that goes to a file."""
-    poller = select.poll()
-    poller.register(sys.stdout, select.POLLERR | select.POLLHUP)
-    return bool(poller.poll(0))

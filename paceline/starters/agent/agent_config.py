@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from paceline.events import RunInfo
 from paceline.protocol.hosts.member_table import FIRST_HOST, MachineReport, Member, MemberState, MemberTable
 from paceline.run_lock import AGENT_CONFIG_FILE, agent_directory
 from paceline.starters.agent.project_copy import Project
+from paceline.system.file_io import open_private, replace_file
 
 
 class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
@@ -71,9 +71,9 @@ class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
         """Only the owner can read the file. Raises OSError."""
         path = self.agent_directory / AGENT_CONFIG_FILE
         temporary_path = path.with_suffix(".tmp")
-        with open(temporary_path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        with open(temporary_path, "wb", opener=open_private) as file:
             file.write(msgspec.json.encode(replace(self, variables=None) if self.variables else self))
-        temporary_path.replace(path)
+        replace_file(temporary_path, path)
 
     def delete_saved_copy(self) -> None:
         with suppress(OSError):

@@ -85,15 +85,16 @@ class AgentForkserver:
             self._process_and_socket[0].kill()
             self._process_and_socket[0].wait()
 
-    def fork(self, module: str, config: Any, *descriptors: int, log: IO[bytes] | None = None) -> ForkedProcess:
-        """Starts a process that calls ``main(parent_pid, *descriptors)`` of ``module``, and reads ``config`` as JSON
-        from its stdin. Its output goes to ``log``, or else to the result's ``stdout``. Does not block."""
+    def fork(self, module: str, config: Any, *sockets: socket.socket, log: IO[bytes] | None = None) -> ForkedProcess:
+        """Starts a process that calls ``main(parent_pid, *descriptors)`` of ``module`` with its copies of the
+        sockets, and reads ``config`` as JSON from its stdin. Its output goes to ``log``, or else to the result's
+        ``stdout``. Does not block."""
         server, requests = self.start_if_not_running()
         status, server_status = socket.socketpair(type=socket.SOCK_SEQPACKET)
         config_reader, config_writer = os.pipe()
         output_reader, output_writer = os.pipe() if log is None else (None, os.dup(log.fileno()))
         with server_status, suppress(ConnectionError):  # the forkserver has just died; ``wait`` reports that
-            sent = (server_status.fileno(), config_reader, output_writer, *descriptors)
+            sent = (server_status.fileno(), config_reader, output_writer, *(sock.fileno() for sock in sockets))
             socket.send_fds(requests, [module.encode()], sent)
         os.close(config_reader)
         os.close(output_writer)

@@ -31,9 +31,10 @@ from paceline.starters.agent.agent_requests import JoinTicket, fetch_config
 from paceline.starters.agent.project_copy import Project, copy_project_if_needed
 from paceline.starters.agent.session_files import has_session_finished, record_session
 from paceline.starters.agent.thread_counts import thread_limit
+from paceline.system.host_identity import host_id
 from paceline.system.host_limits import usable_cores
 from paceline.system.host_load import count_gpus
-from paceline.system.map_via_proc import host_id
+from paceline.system.paths import abspath, getcwd, join_path, with_slashes
 from paceline.system.prctl import die_with_parent, set_process_name
 
 AGENT_MODULE = __name__
@@ -59,7 +60,7 @@ def main(
             exit_stack.enter_context(lock_run_directory(config.agent_directory))
             record_session(config.agent_directory, config.session_id)
             if config.member.id != FIRST_HOST:  # the fetched files must outlast the workers, for a failover
-                copies = LocalCopies(os.path.join(find_writable_cache(), config.project.copy_name), 0)
+                copies = LocalCopies(join_path(find_writable_cache(), config.project.copy_name), 0)
                 exit_stack.enter_context(copies.in_use())
             channel = AgentCoordinatorChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None
             agent = Agent(config, channel)
@@ -85,16 +86,16 @@ def describe_machine(
     command = [python_command[-1], "-P", "-m", "paceline"]
     # A copy of Python has a command that sets its library path.
     if any(is_within(python_command[-1], cache) for cache in list_cache_directories()):
-        command = [os.path.join(os.path.dirname(python_command[-1]), "paceline")]
+        command = [join_path(os.path.dirname(python_command[-1]), "paceline")]
     return MachineReport(
         host_id(),
         usable_cores(),
-        str(program.path),
+        with_slashes(program.path),
         tuple(program.args),
-        str(run_directory),
-        os.getcwd(),
+        with_slashes(run_directory),
+        getcwd(),
         tuple(python_command),
-        shlex.join([*command, "attach", os.path.abspath(run_directory)]),
+        shlex.join([*command, "attach", abspath(run_directory)]),
         thread_limit(max_threads),
         count_gpus(),
     )

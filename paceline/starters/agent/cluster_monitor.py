@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 import time
@@ -24,6 +23,7 @@ from paceline.starters.agent.agent_messages import (
     WorkerExited,
 )
 from paceline.starters.launcher_client import LauncherClient
+from paceline.system.processes import signal_own_process
 
 _POLL_INTERVAL_S = 0.02
 
@@ -150,7 +150,7 @@ class ClusterMonitor:
             if (successor := view.planned_handover_host) is not None:
                 launcher.notify_user(f"{table.leader.name} shuts down; {table[successor].name} will continue the run")
             # stops the run; harmless if the system has sent this process SIGTERM too
-            os.kill(os.getpid(), signal.SIGTERM)
+            signal_own_process(signal.SIGTERM)
 
     def _report_change(self, before: Member | None, member: Member, launcher: LauncherClient) -> None:
         if member.state is MemberState.LEFT:

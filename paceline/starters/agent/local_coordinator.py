@@ -31,6 +31,7 @@ from paceline.starters.agent.agent_messages import (
     TrainingProgress,
 )
 from paceline.starters.copies.run_replication import ReplicaSender, ReplicaSenderGroup
+from paceline.system.spawned_process import SpawnedProcess
 
 STATE_TRANSFER_TIMEOUT_S = 60.0  # how long sending the last checkpoint may stall at a shutdown; systemd waits for 90 s
 FINAL_FLUSH_TIMEOUT_S = 3.0  # time limit for sending the last lines of the run's logs and metrics
@@ -50,7 +51,7 @@ class LocalCoordinator:
         config: AgentConfig,
         membership: ClusterMembership,
         channel: AgentCoordinatorChannel,
-        process: ForkedProcess | None = None,
+        process: ForkedProcess | SpawnedProcess | None = None,
     ) -> None:
         self._config = config
         self._job = decode_job(config.encoded_job)

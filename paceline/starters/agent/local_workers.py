@@ -16,10 +16,12 @@ from paceline.core.process.process_config import decode_job
 from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_forkserver import AgentForkserver
 from paceline.starters.agent.agent_messages import StartWorker, WorkerExited
+from paceline.starters.agent.agent_spawner import AgentSpawner
 from paceline.starters.agent.early_imports import list_early_imports
 from paceline.starters.agent.standby_worker import StandbyWorkerHandle
 from paceline.starters.agent.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
 from paceline.starters.transfer_progress import TRANSFER_FILE
+from paceline.system.operating_system import CAN_FORK
 
 FAILOVER_MODULE = "paceline.cli.failover_coordinator"
 _PREPARATION_MODULE = "paceline.starters.agent.machine_preparation"
@@ -39,7 +41,11 @@ class LocalWorkers:
         self._files = config.file_snapshot.for_remote_hosts(job)
         self._keeps_last_average = job.pace.averages_parameters and not job.is_ddp_script
         modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
-        self.forkserver = AgentForkserver(modules, config.hash_seed, _choose_early_imports(config, job))
+        self.forkserver = (
+            AgentForkserver(modules, config.hash_seed, _choose_early_imports(config, job))
+            if CAN_FORK
+            else AgentSpawner(config.hash_seed)
+        )
         self._on_exit = on_exit
         self.processes = ProcessTracker(self._report_exit)
         self.starter = WorkerStarter(self.forkserver)

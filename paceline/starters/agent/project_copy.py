@@ -4,6 +4,8 @@ same paths uses its own; any other runs in a copy, which links to the data that 
 from __future__ import annotations
 
 import os
+import posixpath
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,8 +15,12 @@ import msgspec
 
 from paceline.core.process.machine_directories import copy_name
 from paceline.hosts.files.file_listing import decide_copy_time
-from paceline.protocol.hosts.file_plan import CopyTime, FilePlan, PathRole, is_within
+from paceline.network.files.file_protocol import check_names_differ
+from paceline.protocol.drives import has_drive, is_absolute, without_drive
+from paceline.protocol.hosts.file_plan import CopyTime, FilePlan, PathRole, is_within, path_below
 from paceline.starters.copies.cached_copy import CachedCopy, atomic_replace, short_hash
+from paceline.system.operating_system import CAN_SYMLINK
+from paceline.system.paths import abspath, getcwd, join_path, with_slashes
 
 
 class SourceFile(msgspec.Struct, frozen=True):
@@ -37,7 +43,7 @@ class Project(msgspec.Struct, frozen=True):
 
 def describe_project(source_files: Sequence[str], args: Sequence[str], plan: FilePlan) -> Project:
     sources = {}
-    for path in map(os.path.abspath, source_files):
+    for path in map(abspath, source_files):
         if decide_copy_time(plan, path) is not CopyTime.BEFORE_START:
             continue
         with suppress(FileNotFoundError, PermissionError):  # the script cannot read it on this machine either
@@ -46,11 +52,11 @@ def describe_project(source_files: Sequence[str], args: Sequence[str], plan: Fil
     values = (word.rpartition("=")[2] for word in args)
     return Project(
         copy_name(),
-        os.getcwd(),
+        getcwd(),
         sources,
-        tuple(path for path in plan.role_by_path if not any(is_within(each, path) for each in (os.getcwd(), *sources))),
+        tuple(path for path in plan.role_by_path if not any(is_within(each, path) for each in (getcwd(), *sources))),
         {path: _read_version(path) for path, role in plan.role_by_path.items() if role is PathRole.INCLUDED},
-        tuple(value for value in values if os.path.isabs(value) and os.path.exists(value)),
+        tuple(value for value in values if os.path.exists(value)),
     )
 
 
@@ -62,41 +68,49 @@ class ProjectPaths:
     own: Sequence[str] = ()
 
     def translate(self, path: str) -> str:
-        is_same = not self.root or not os.path.isabs(path) or os.path.normpath(path) in self.own
-        return path if is_same else self.root + os.path.normpath(path)
+        if not (self.root and is_absolute(path)):
+            return path
+        normalized = posixpath.normpath(path)
+        return path if normalized in self.own else path_below(self.root, normalized)
 
     def translate_argument(self, word: str, project: Project) -> str:
         """If a script argument names a copied path, as in ``--data=PATH``, points it to this machine's copy."""
         name, equals, value = word.rpartition("=")
-        return name + equals + (self.translate(value) if value in project.argument_paths else value)
+        path = value.replace("\\", "/") if has_drive(project.working_directory) else value
+        return name + equals + (self.translate(path) if value in project.argument_paths else value)
 
 
 def copy_project_if_needed(project: Project) -> ProjectPaths:
     """Raises OSError."""
     has_same_sources = all(_has_content(path, source.content) for path, source in project.sources.items())
     has_same_includes = all(_read_version(path) in (None, version) for path, version in project.included_paths.items())
-    if os.path.isdir(project.working_directory) and has_same_sources and has_same_includes:
+    if os.path.isdir(project.working_directory) and _is_native(project) and has_same_sources and has_same_includes:
         return ProjectPaths()
     return copy_project(project)
 
 
 def copy_project(project: Project) -> ProjectPaths:
+    check_names_differ(project.sources)
     copy = CachedCopy(project.copy_name)
     group = short_hash(project.working_directory, *list(project.sources)[:1])
-    copy.delete_unlisted(group, [path[1:] for path in project.sources])
+    copy.delete_unlisted(group, [_relative(path) for path in project.sources])
     for path, source in project.sources.items():
-        target = copy.files.prepare_path(path[1:])
+        target = copy.files.prepare_path(_relative(path))
         if os.path.islink(target) or not _has_content(target, source.content):
             with atomic_replace(target) as temporary_path:
                 Path(temporary_path).write_bytes(source.content)
                 os.chmod(temporary_path, source.mode & 0o755 | 0o600)
                 os.utime(temporary_path, ns=(source.mtime_ns, source.mtime_ns))
+    directories = {project.working_directory, *map(os.path.dirname, project.sources)}
+    for directory in directories:
+        copy.files.prepare_path(_relative(join_path(directory, "any")))
+    if not (CAN_SYMLINK and _is_native(project)):
+        return ProjectPaths(copy.files.root)
     own_data = [*filter(os.path.exists, project.data_paths)]
     own_paths = list(own_data)
-    for directory in {project.working_directory, *map(os.path.dirname, project.sources)}:
-        copy.files.prepare_path(os.path.join(directory, "any")[1:])
+    for directory in directories:
         with suppress(OSError):  # most machines do not have the script's directory
-            own_paths += [os.path.join(directory, name) for name in os.listdir(directory)]
+            own_paths += [join_path(directory, name) for name in os.listdir(directory)]
     for path in sorted(own_paths):  # a directory before its files
         _link_to_own_path(copy, path, [*project.included_paths])
     return ProjectPaths(copy.files.root, [path for path in own_data if not _overlaps(path, [*project.included_paths])])
@@ -105,14 +119,23 @@ def copy_project(project: Project) -> ProjectPaths:
 def _link_to_own_path(copy: CachedCopy, path: str, included: Sequence[str]) -> None:
     """``included``: the paths for which the first machine's versions are used."""
     if not _overlaps(path, included):
-        if not os.path.lexists(copy.path_of(path[1:])):
-            os.symlink(path, copy.files.prepare_path(path[1:]))
+        if not os.path.lexists(copy.path_of(_relative(path))):
+            os.symlink(path, copy.files.prepare_path(_relative(path)))
         return
-    if os.path.islink(target := copy.files.prepare_path(path[1:])):
+    if os.path.islink(target := copy.files.prepare_path(_relative(path))):
         os.unlink(target)
     if os.path.isdir(path) and not any(is_within(path, each) for each in included):
         for name in os.listdir(path):
-            _link_to_own_path(copy, os.path.join(path, name), included)
+            _link_to_own_path(copy, join_path(path, name), included)
+
+
+def _is_native(project: Project) -> bool:
+    """True if the first machine's paths have the form of this machine's."""
+    return has_drive(project.working_directory) == has_drive(with_slashes(sys.prefix))
+
+
+def _relative(path: str) -> str:
+    return without_drive(path)[1:]
 
 
 def _overlaps(path: str, others: Sequence[str]) -> bool:

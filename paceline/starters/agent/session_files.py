@@ -18,14 +18,14 @@ def record_session(directory: Path, session_id: str) -> None:
     if session_start_ns(directory, session_id) is None:
         with suppress(OSError):
             (directory / _TAKEOVER_FILE).unlink(missing_ok=True)
-            (directory / _SESSION_FILE).write_text(session_id)
+            (directory / _SESSION_FILE).write_text(session_id, encoding="utf-8")
 
 
 def session_start_ns(directory: Path, session_id: str) -> int | None:
     """Returns when the agent of ``directory`` joined this session; None if it has not."""
     path = directory / _SESSION_FILE
     with suppress(OSError, ValueError):
-        return path.stat().st_mtime_ns if path.read_text() == session_id else None
+        return path.stat().st_mtime_ns if path.read_text(encoding="utf-8") == session_id else None
     return None
 
 

@@ -19,8 +19,8 @@ from paceline.core.restart import reduce_history
 from paceline.errors import PacelineError
 from paceline.protocol.hosts.mirror_messages import STANDBY_CHOSEN, STANDBY_NOT_CHOSEN
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.agent.agent_forkserver import ForkedProcess
-from paceline.starters.agent.worker_processes import ProcessTracker, WorkerStarter
+from paceline.starters.agent.worker_processes import ProcessTracker, TrackedProcess, WorkerStarter
+from paceline.system.file_io import replace_file
 
 # The subdirectory of the agent's directory in which the worker writes the checkpoint.
 _LAST_STEP_DIRECTORY = "last-step"
@@ -40,14 +40,14 @@ class StandbyWorkerHandle:
         self._rank_and_socket: tuple[int, socket.socket] | None = None
         self._is_chosen = True
 
-    def start(self, task: RemoteProcessTask) -> ForkedProcess:
+    def start(self, task: RemoteProcessTask) -> TrackedProcess:
         if self._rank_and_socket is not None:
             self._rank_and_socket[1].close()
         parent_socket, child_socket = socket.socketpair()
         self._rank_and_socket = task.rank, parent_socket
         self._send_choice()
         with child_socket:
-            return self._worker_starter.start(task, child_socket.fileno())
+            return self._worker_starter.start(task, child_socket)
 
     def set_chosen(self, *, is_chosen: bool) -> None:
         """Tells the worker whether this machine is the standby. At ``sync``, it can save only the steps since then."""
@@ -95,7 +95,7 @@ def collect_standby_checkpoint(worker: socket.socket, directory: Path, checkpoin
             checkpoint = CheckpointStore(checkpoint_directory).load_documents()
             if checkpoint.step >= max(map(step_from_checkpoint_path, checkpoints.list_checkpoint_paths()), default=0):
                 checkpoints.directory.mkdir(exist_ok=True)
-                os.rename(
+                replace_file(
                     checkpoint_directory / reduce_history.FILE_NAME,
                     checkpoints.directory.parent / reduce_history.FILE_NAME,
                 )

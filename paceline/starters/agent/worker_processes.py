@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import threading
 import time
@@ -14,10 +13,12 @@ from typing import IO, Protocol
 import msgspec
 
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.agent.agent_forkserver import AgentForkserver, ForkedProcess
+from paceline.starters.agent.agent_forkserver import AgentForkserver
 from paceline.starters.agent.agent_messages import WorkerExited
+from paceline.starters.agent.agent_spawner import AgentSpawner
 from paceline.starters.agent.worker_notices import CoordinatorLost, WorkerNotice
 from paceline.system.host_limits import count_oom_kills
+from paceline.system.processes import KILLED_EXIT_CODE
 from paceline.system.socket_frames import send_frame
 from paceline.system.system_calls import wait_readable
 
@@ -27,7 +28,7 @@ _OUTPUT_TAIL_BYTES = 2000  # how many characters of a process's last output an e
 
 
 class TrackedProcess(Protocol):
-    """A ``subprocess.Popen`` or a ``ForkedProcess``."""
+    """A ``subprocess.Popen``, a ``ForkedProcess`` or a ``SpawnedProcess``."""
 
     @property
     def stdout(self) -> IO[bytes] | None: ...
@@ -73,7 +74,7 @@ class ProcessTracker:
         code = process.wait()
         if self._process_by_rank.get(rank) is process:
             del self._process_by_rank[rank]
-            is_out_of_memory = code == -signal.SIGKILL and count_oom_kills() > earlier_oom_kills
+            is_out_of_memory = code == KILLED_EXIT_CODE and count_oom_kills() > earlier_oom_kills
             output = output_tail.decode(errors="replace").strip()
             self._on_exit(WorkerExited(rank, attempt, code, output, is_out_of_memory))
 
@@ -81,19 +82,19 @@ class ProcessTracker:
 class WorkerStarter:
     """Starts this machine's workers, and sends them the agent's notices."""
 
-    def __init__(self, forkserver: AgentForkserver) -> None:
+    def __init__(self, forkserver: AgentForkserver | AgentSpawner) -> None:
         self._forkserver = forkserver
         self._notice_sockets = list[socket.socket]()
 
-    def start(self, task: RemoteProcessTask, *descriptors: int) -> ForkedProcess:
-        """Starts a worker. ``descriptors``: the socket to the agent, if this worker is the one that saves the last step
+    def start(self, task: RemoteProcessTask, *sockets: socket.socket) -> TrackedProcess:
+        """Starts a worker. ``sockets``: the socket to the agent, if this worker is the one that saves the last step
         in a failover."""
         self._close_sockets_of_ended_workers()
         notices, worker_socket = socket.socketpair()
         notices.setblocking(False)
         self._notice_sockets.append(notices)
         with worker_socket:
-            return self._forkserver.fork(WORKER_MODULE, task, worker_socket.fileno(), *descriptors)
+            return self._forkserver.fork(WORKER_MODULE, task, worker_socket, *sockets)
 
     def notify_all(self, notice: WorkerNotice) -> None:
         for notices in self._notice_sockets:

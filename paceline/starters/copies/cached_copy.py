@@ -14,6 +14,9 @@ from contextlib import contextmanager, suppress
 from paceline.core.process.machine_directories import find_writable_cache
 from paceline.network.files.file_fetching import ConfinedDirectory
 from paceline.network.files.file_protocol import check_name
+from paceline.system.file_io import replace_file
+from paceline.system.paths import is_valid_name, join_path, realpath
+from paceline.system.users import is_private_directory
 
 
 class CachedCopy:
@@ -21,26 +24,26 @@ class CachedCopy:
     without the leading "/"."""
 
     def __init__(self, name: str) -> None:
-        self.root = os.path.join(create_private_cache(), validate_file_name(name))
-        self.files = ConfinedDirectory(os.path.join(self.root, "files"))
+        self.root = join_path(create_private_cache(), validate_file_name(name))
+        self.files = ConfinedDirectory(join_path(self.root, "files"))
 
     def path_of(self, path: str) -> str:
         """Raises OSError if the result is outside the copy."""
         check_name(path)
-        return os.path.join(self.files.root, path)
+        return join_path(self.files.root, path)
 
     def delete_unlisted(self, group: str, paths: list[str]) -> None:
         """Saves the list of a group's files, and deletes those of its previous list that no group has now."""
-        directory = os.path.join(self.root, "lists")
+        directory = join_path(self.root, "lists")
         os.makedirs(directory, exist_ok=True)
-        name = os.path.join(directory, validate_file_name(group))
+        name = join_path(directory, validate_file_name(group))
         stale = set(_read_list(name)).difference(paths)
         for other in set(os.listdir(directory)) - {group} if stale else ():
-            stale.difference_update(_read_list(os.path.join(directory, other)))
+            stale.difference_update(_read_list(join_path(directory, other)))
         for path in stale:
             with suppress(OSError):
                 parent = os.path.dirname(self.path_of(path))
-                if os.path.realpath(parent).startswith(os.path.realpath(self.root) + "/"):
+                if realpath(parent).startswith(realpath(self.root) + "/"):
                     os.unlink(self.path_of(path))
                     os.removedirs(parent)  # removes only empty directories
         write_text_atomically(name, json.dumps(paths))
@@ -57,7 +60,7 @@ def create_private_cache() -> str:
     directory = find_writable_cache()
     for path in (os.path.dirname(directory), directory):  # XDG Base Directory Specification 0.8: both get mode 0700
         os.makedirs(path, 0o700, exist_ok=True)
-    if os.stat(directory).st_mode & 0o077:
+    if not is_private_directory(directory):
         os.chmod(directory, 0o700)
     return directory
 
@@ -67,7 +70,7 @@ def short_hash(*texts: str) -> str:
 
 
 def validate_file_name(text: str) -> str:
-    if text != os.path.basename(text) or text in ("", ".", ".."):
+    if text != os.path.basename(text) or text in ("", ".", "..") or not is_valid_name(text):
         raise ValueError("not a file name: " + text)
     return text
 
@@ -78,7 +81,7 @@ def atomic_replace(path: str) -> Iterator[str]:
     temporary_path = path + "." + os.urandom(4).hex() + ".new"
     try:
         yield temporary_path
-        os.replace(temporary_path, path)
+        replace_file(temporary_path, path)
     finally:
         with suppress(FileNotFoundError):
             os.unlink(temporary_path)  # the temporary file still exists only after an error

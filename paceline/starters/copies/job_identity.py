@@ -3,7 +3,6 @@ options that may affect training, and the fingerprint (``core/process/file_snaps
 
 from __future__ import annotations
 
-import os
 import shlex
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -17,6 +16,7 @@ from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot, job_fingerprint, matches_stored_hash
 from paceline.errors import format_names, format_warning
 from paceline.events import RunInfo
+from paceline.system.paths import relpath
 
 
 class JobIdentity(msgspec.Struct, frozen=True):
@@ -73,7 +73,7 @@ def identify_settings(values: Mapping[str, Any]) -> JobIdentity:
         settings["workers"] = values["workers"]
         settings["data"] = "own"  # with or without --data own
     if values["begin_with"] and values["engine"] == "ssh":  # a run over SSH saves this path as a relative one
-        settings["begin_with"] = os.path.relpath(values["begin_with"])
+        settings["begin_with"] = relpath(values["begin_with"])
     return JobIdentity({"args": shlex.join(values.get("args", ())), **settings})
 
 

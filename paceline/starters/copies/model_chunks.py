@@ -23,6 +23,7 @@ from paceline.network.files.file_channel import FileChannel
 from paceline.network.files.file_protocol import ContentRange, FileEntry
 from paceline.network.files.range_reader import RangeReader
 from paceline.network.tcp_connection import TransferDetector
+from paceline.system.file_io import read_at
 
 MODEL_FILE = "model.safetensors"
 MODEL_CHUNK_BYTES = 1 << 20
@@ -76,7 +77,7 @@ class StoredModel:
         with RangeReader(channel, missing) as reader, path.open("wb") as file:
             for chunk in chunks:
                 if chunk in stored_offsets:
-                    file.write(os.pread(self._file.fileno(), chunk.size_bytes, stored_offsets[chunk]))
+                    file.write(read_at(self._file.fileno(), chunk.size_bytes, stored_offsets[chunk]))
                 else:
                     file.writelines(reader.iter_chunks(chunk.size_bytes))
 
@@ -111,4 +112,4 @@ def _iter_model_chunks(file: BinaryIO) -> Iterator[bytes]:
                 boundaries |= {start, stop}
     for start, stop in itertools.pairwise(sorted(boundaries)):
         for offset in range(start, stop, MODEL_CHUNK_BYTES):
-            yield os.pread(file.fileno(), min(MODEL_CHUNK_BYTES, stop - offset), offset)
+            yield read_at(file.fileno(), min(MODEL_CHUNK_BYTES, stop - offset), offset)

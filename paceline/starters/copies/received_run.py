@@ -18,7 +18,7 @@ import msgspec
 
 from paceline.config import config_file
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
-from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.variables.variable_files import VARIABLES_DIRECTORY
 from paceline.errors import ConfigError, HostError
 from paceline.events import RunInfo
@@ -32,6 +32,7 @@ from paceline.starters.copies.saved_runs import (
     read_final_step_if_done,
     read_run_id,
 )
+from paceline.system.file_io import fsync_path, replace_file
 
 
 @dataclass(frozen=True)
@@ -108,7 +109,7 @@ def _create_run_directory(runs_directory: Path, run: RunCopyStarted) -> Path:
     directory = runs_directory / next(name for name in names if not os.path.lexists(runs_directory / name))
     # private, since the original run may be protected by the permissions of its parent directory
     directory.mkdir(0o700)
-    (directory / RUN_ID_FILE).write_text(run.run_id)
+    (directory / RUN_ID_FILE).write_text(run.run_id, encoding="utf-8")
     fsync_path(directory / RUN_ID_FILE)
     return directory
 
@@ -145,7 +146,7 @@ def _move_staged_files(staging: Path, directory: Path) -> None:
     # run.json is moved last, since a directory with this file counts as a run
     for file in sorted(files, key=lambda file: file.name == "run.json"):
         (directory / file).parent.mkdir(exist_ok=True)
-        (staging / file).replace(directory / file)
+        replace_file(staging / file, directory / file)
     keep = config_file.load_config(directory / "config.toml").get("keep")
     checkpoints = CheckpointStore(directory, max(keep, 1) if isinstance(keep, int) else 2)
     if checkpoint is not None:

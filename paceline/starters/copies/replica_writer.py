@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
-from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path, link_or_copy
+from paceline.core.checkpoint.checkpoints import CheckpointStore, link_or_copy
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.variables import variable_files
 from paceline.errors import ConfigError
@@ -36,6 +36,7 @@ from paceline.starters.copies.run_listing import (
     RunListing,
     ranks_with_snapshots,
 )
+from paceline.system.file_io import fsync_path, open_file, replace_file
 
 
 class ReplicaWriter:
@@ -132,7 +133,7 @@ class ReplicaWriter:
             fsync_path(path)
         for name in RESUME_SIDECAR_FILES:
             if (staging / name).exists():
-                (staging / name).replace(self._directory / name)
+                replace_file(staging / name, self._directory / name)
             else:
                 (self._directory / name).unlink(missing_ok=True)
         checkpoints.add_received_checkpoint(staging, step)
@@ -171,7 +172,7 @@ def _prepare_staging(directory: Path, entries: Sequence[FileEntry]) -> None:
 
 def _write_in_place(staged: Path, path: Path, offset: int) -> None:
     """Keeps the file's inode, so that machines that share a directory can write the same file."""
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666), "wb") as file:
+    with open(open_file(path, os.O_WRONLY | os.O_CREAT, 0o666, follow_symlinks=False), "wb") as file:
         if offset > file.seek(0, os.SEEK_END):
             raise InvalidMessageError(f"new lines of {path.name} begin at byte {offset}, after its end")
         file.seek(offset)

@@ -31,6 +31,8 @@ from paceline.run_lock import AGENTS_DIRECTORY, LOCK_FILE
 from paceline.starters.copies.disk_space import check_free_space
 from paceline.starters.copies.run_listing import is_replicated_file
 from paceline.starters.copies.saved_runs import RUN_ID_FILE
+from paceline.system.file_io import replace_file
+from paceline.system.paths import join_path, realpath, relpath
 
 FETCHED_DIRECTORY = "fetched"
 STAGING_DIRECTORY = ".fetched"  # in the run's directory; it stays after a failure, so that the transfer can continue
@@ -60,7 +62,7 @@ def offer_script_files(server: FileServer, roots: Roots, start_ns: int, stop_ns:
         for index, path in enumerate(_walk(directory)):
             if index % _FILES_PER_HEARTBEAT == 0:
                 server.on_hashing()
-            name = os.path.relpath(path, directory)
+            name = relpath(path, directory)
             try:
                 status = os.stat(path)
             except OSError:  # a broken link
@@ -79,16 +81,16 @@ def _walk(top: Path) -> Iterator[str]:
     visited = {str(parent) for parent in top.resolve().parents}
     for directory, subdirectories, names in os.walk(top, followlinks=True):
         is_excluded = directory != str(top) and (is_python_environment(directory) or _is_run_directory(directory))
-        if is_excluded or (real_path := os.path.realpath(directory)) in visited:
+        if is_excluded or (real_path := realpath(directory)) in visited:
             subdirectories.clear()
             continue
         visited.add(real_path)
         subdirectories[:] = sorted(name for name in subdirectories if _is_script_file("work", name))
-        yield from (os.path.join(directory, name) for name in sorted(names))
+        yield from (join_path(directory, name) for name in sorted(names))
 
 
 def _is_run_directory(directory: str | Path) -> bool:
-    return all(os.path.exists(os.path.join(directory, name)) for name in ("run.json", "config.toml"))
+    return all(os.path.exists(join_path(directory, name)) for name in ("run.json", "config.toml"))
 
 
 def _is_script_file(root: str, path: str) -> bool:
@@ -170,6 +172,6 @@ def _move(source: Path, target: Path) -> None:
     temporary = target.with_name(f".{os.urandom(4).hex()}.new")
     try:
         shutil.move(source, temporary)
-        temporary.replace(target)
+        replace_file(temporary, target)
     finally:
         temporary.unlink(missing_ok=True)

@@ -101,7 +101,7 @@ def read_run_id(directory: Path) -> str:
     in the object store, or else its directory's name."""
     for name in (RUN_ID_FILE, STORE_ID_FILE):
         with suppress(OSError):
-            return (directory / name).read_text(errors="replace") or directory.name
+            return (directory / name).read_text(encoding="utf-8", errors="replace") or directory.name
     return directory.name
 
 

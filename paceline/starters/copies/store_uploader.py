@@ -25,7 +25,7 @@ from paceline.starters.copies.copy_lag import CopyLag
 from paceline.starters.copies.saved_runs import missing_last_step_warning, read_final_step_if_done
 from paceline.starters.copies.store_commits import StoreCommit
 from paceline.starters.copies.store_writer import StoreConflictError, StoreWriter
-from paceline.system.signals import handle_signals
+from paceline.system.signals import HANGUP_SIGNALS, handle_signals
 
 # If one block takes this long to upload, the user is warned; at the end of the run, the upload is abandoned.
 STALL_TIMEOUT_S = 60.0
@@ -46,7 +46,7 @@ def copy_run_to_store(job: Job, program: Script, watch: Callable[[Record], None]
         yield uploader.watch
     finally:
         # Ignore signals during the last upload: job schedulers repeat SIGTERM, and send SIGKILL at their deadline.
-        with handle_signals([signal.SIGTERM, signal.SIGHUP], signal.SIG_IGN):
+        with handle_signals([signal.SIGTERM, *HANGUP_SIGNALS], signal.SIG_IGN):
             uploader.close()
 
 

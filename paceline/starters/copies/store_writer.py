@@ -94,7 +94,9 @@ class StoreWriter:
         use the same directory."""
         if self._target is None:
             try:
-                self._target = self._root.child(msgspec.convert((self._directory / STORE_ID_FILE).read_text(), RunName))
+                self._target = self._root.child(
+                    msgspec.convert((self._directory / STORE_ID_FILE).read_text(encoding="utf-8"), RunName)
+                )
             except (FileNotFoundError, ValueError):
                 self._target = self.open_new_directory()
             # Save the run's ID now, so that it stays the same even if the run moves to another store directory.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 from collections.abc import Iterator
@@ -18,6 +17,8 @@ from paceline.protocol.hosts.invitations import Authority, IssuedInvitation
 from paceline.protocol.hosts.member_table import FIRST_HOST
 from paceline.run_lock import agent_directory
 from paceline.starters.invitations.join_messages import RunOffer
+from paceline.system.file_io import open_private, replace_file
+from paceline.system.file_locks import lock_file
 
 _FILE_NAME = ".invitations"  # hidden, since other machines may read the project's other files
 
@@ -71,18 +72,18 @@ class InvitationFile:
 
     def _write(self, invitations: RunInvitations) -> None:
         temporary_path = self.path.with_suffix(".tmp")
-        with open(temporary_path, "wb", opener=_open_private) as file:
+        with open(temporary_path, "wb", opener=open_private) as file:
             file.write(msgspec.json.encode(invitations))
             file.flush()
             os.fsync(file.fileno())  # a revocation must outlast a power cut
-        temporary_path.replace(self.path)
+        replace_file(temporary_path, self.path)
 
     @contextmanager
     def _lock(self) -> Iterator[None]:
         with self._explain_errors():
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            with open(self.path.with_suffix(".lock"), "wb", opener=_open_private) as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+            with open(self.path.with_suffix(".lock"), "wb", opener=open_private) as lock:
+                lock_file(lock.fileno())
                 yield
 
     @contextmanager
@@ -91,7 +92,3 @@ class InvitationFile:
             yield
         except (OSError, msgspec.DecodeError) as error:
             raise HostError(f"cannot use the run's list of invitations, {self.path}", why=str(error)) from None
-
-
-def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)

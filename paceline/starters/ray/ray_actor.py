@@ -15,7 +15,7 @@ from paceline.core.process.entrypoint import MODULE_FLAG
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import start_module_process
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 _OUTPUT_TAIL_BYTES = 2000  # how many characters of a process's last output an error message shows
 

@@ -35,7 +35,7 @@ from paceline.starters.ray.ray_actor import ProcessRunnerActor
 from paceline.starters.ray.ray_nodes import RayNodePlacement, cpus_per_process, resources_per_worker
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId
 from paceline.starters.task_factory import TaskFactory
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 _NODE_CHECK_INTERVAL_S = 1.0
 _NODE_SETUP_HINT = (

@@ -110,7 +110,7 @@ def scan_python_environment() -> PythonEnvironment:
     if sys.base_prefix not in SYSTEM_PYTHON_PREFIXES:  # conda's Python has its own libraries
         for library in sorted(Path(os.path.realpath(sys.base_prefix), "lib").glob("*.so*")):
             files.add(str(library))
-    libpython = _LIBPYTHON_PATTERN.search(Path("/proc/self/maps").read_text())
+    libpython = _LIBPYTHON_PATTERN.search(Path("/proc/self/maps").read_text(encoding="utf-8"))
     if libpython is not None:
         files.add(libpython[0])
     native_libraries = [file.local_path for file in files if re.search(r"/lib-dynload/|/libpython", file.local_path)]

@@ -52,7 +52,7 @@ def logind_kills_at_logout(root: str = "") -> bool:
     }
     settings = {"KillUserProcesses": "no", "KillOnlyUsers": "", "KillExcludeUsers": "root"}
     for path in [*main_files[-1:], *(drop_in_files[name] for name in sorted(drop_in_files))]:
-        with suppress(OSError), open(path, errors="replace") as file:
+        with suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
             for line in file:
                 name, _, value = map(str.strip, line.partition("="))
                 is_list = name.endswith("Users") and value  # lists of users accumulate until an empty value resets them

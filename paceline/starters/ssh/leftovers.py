@@ -7,17 +7,21 @@ in its place.
 
 from __future__ import annotations
 
-import fcntl
 import glob
 import os
 import shutil
-import struct
 import time
 from contextlib import ExitStack, suppress
 from typing import Any
 
+from paceline.core.process.machine_directories import list_cache_directories
+from paceline.protocol.drives import without_drive
+from paceline.system.file_io import is_link_to, list_paths_in_use, open_file
+from paceline.system.file_locks import claim_file, is_claimed, lock_bytes
+from paceline.system.paths import realpath, with_slashes
+from paceline.system.users import user_id
+
 RUNNING = "running"
-_FLOCK = struct.Struct("hhqqi4x")  # as in run_lock.py
 # The longest expected delay between updating the copied files and starting the run's first process on this machine.
 _START_TIMEOUT_S = 3600.0
 _MAX_ONLY_COPIES = 10
@@ -51,19 +55,21 @@ def add_only_copies(found: list[dict[str, Any]]) -> list[dict[str, Any]]:
                 paths.append(os.fsdecode(file.read()))
     paths = sorted(filter(os.path.isfile, paths))
     for each in found:
-        own = [path for path in paths if path.startswith(os.path.realpath(each["path"]) + "/")][:_MAX_ONLY_COPIES]
+        own = [path for path in paths if path.startswith(realpath(each["path"]) + "/")][:_MAX_ONLY_COPIES]
         each["only_copies"] = [os.fsencode(path).decode(errors="replace") for path in own]
     return found
 
 
 def _list_project_copies(name_pattern: str) -> list[str]:
-    cache = os.environ.get("XDG_CACHE_HOME", "")  # as in machine_directories.py
-    cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
-    fallback = os.path.join(os.path.realpath(os.environ.get("TMPDIR") or "/tmp"), f".paceline-{os.getuid()}")
-    caches = [os.path.join(cache, "paceline")]
-    if os.path.lexists(fallback) and os.lstat(fallback).st_uid == os.getuid():
+    cache, fallback = list_cache_directories()
+    caches = [cache]
+    if os.path.lexists(fallback) and os.lstat(fallback).st_uid == user_id():
         caches.append(fallback)
-    copies = [copy for each in caches for copy in sorted(glob.glob(os.path.join(glob.escape(each), name_pattern)))]
+    copies = [
+        with_slashes(copy)
+        for each in caches
+        for copy in sorted(glob.glob(os.path.join(glob.escape(each), name_pattern)))
+    ]
     return [copy for copy in copies if any(os.path.isdir(f"{copy}/{name}") for name in ("lists", "placed", "runs"))]
 
 
@@ -73,7 +79,7 @@ def inspect_directory(path: str, run: str = "") -> dict[str, Any]:
     changed_s = 0.0
     run_directories = []
     errors: list[OSError] = []
-    is_link = os.path.islink(path) or (not run and os.path.realpath(path) != path)
+    is_link = os.path.islink(path) or (not run and realpath(path) != with_slashes(path))
     why_kept = "behind a symbolic link" if is_link else ""
     for directory, directory_names, file_names in () if is_link else os.walk(path, onerror=errors.append):
         if os.path.ismount(directory):
@@ -104,7 +110,7 @@ def inspect_directory(path: str, run: str = "") -> dict[str, Any]:
         "size_bytes": size_bytes,
         "age_s": time.time() - changed_s if changed_s else 0.0,
         "why_kept": RUNNING if running else why_kept,
-        "running_names": [os.path.basename(lock.rsplit("/hands/", 1)[0]) for lock in running],
+        "running_names": [os.path.basename(with_slashes(lock).rsplit("/hands/", 1)[0]) for lock in running],
     }
 
 
@@ -131,7 +137,7 @@ def _remove_links(copy: str) -> None:
     with suppress(OSError), open(copy + "/placed/temporary", "rb") as file:  # as in cleanup_list.py
         for path in map(os.fsdecode, reversed(file.read().split(b"\0")[:-1])):
             with suppress(OSError):
-                if os.path.islink(path) and os.readlink(path).startswith(copy + "/"):
+                if any(is_link_to(path, copy + name + without_drive(path)) for name in ("/fetched", "/collected")):
                     os.unlink(path)
                 else:
                     os.rmdir(path)
@@ -141,9 +147,9 @@ def _delete_locked(path: str) -> None:
     """Deletes a directory while holding the run's lock, so that no process resumes the run meanwhile."""
     with ExitStack() as opened:
         with suppress(FileNotFoundError):
-            descriptor = os.open(os.path.join(path, "lock"), os.O_RDWR | os.O_NOFOLLOW)
+            descriptor = open_file(os.path.join(path, "lock"), os.O_RDWR, follow_symlinks=False)
             opened.callback(os.close, descriptor)
-            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            claim_file(descriptor)
         # On NFS, the open lock file and its directory remain until the file is closed.
         shutil.rmtree(path, ignore_errors=True)
     if os.path.lexists(path):
@@ -156,13 +162,15 @@ def _lock_files(run_directory: str) -> list[str]:
 
 def _is_locked(path: str) -> bool:
     with open(path, "rb") as file:
-        lock = fcntl.fcntl(file, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
-    return bool(_FLOCK.unpack(lock)[0] != fcntl.F_UNLCK)
+        return is_claimed(file.fileno())
 
 
 def _is_in_use(copy: str) -> bool:
-    with suppress(OSError):
-        return _is_locked(copy + "/placed/in-use")  # as in cleanup_list.py
+    with suppress(OSError), open(copy + "/placed/in-use", "r+b") as file:  # as in cleanup_list.py
+        try:
+            lock_bytes(file.fileno(), wait=False)
+        except BlockingIOError:
+            return True
     return False
 
 
@@ -175,9 +183,5 @@ def _may_be_starting(copy: str, locks: list[str]) -> bool:
 
 def _has_process(directory: str) -> bool:
     """True if a process's program or working directory is in the directory."""
-    prefix = os.path.realpath(directory) + "/"
-    for link in (*glob.glob("/proc/[0-9]*/exe"), *glob.glob("/proc/[0-9]*/cwd")):
-        with suppress(OSError):
-            if (os.readlink(link) + "/").startswith(prefix):
-                return True
-    return False
+    prefix = realpath(directory) + "/"
+    return any((path + "/").startswith(prefix) for path in list_paths_in_use())

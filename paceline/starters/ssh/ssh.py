@@ -5,6 +5,7 @@ supervisor --> agent/agent_starter.py --> the machines' agents (agent/agent.py) 
 
 from __future__ import annotations
 
+import os
 import platform
 import secrets
 import shutil
@@ -15,7 +16,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from os.path import relpath
 
 import msgspec
 
@@ -46,7 +46,7 @@ from paceline.starters.agent.project_copy import describe_project
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
     reserve_proxy_ports,
-    start_module_process,
+    start_agent_process,
     warn_insecure,
 )
 from paceline.starters.invitations.first_agent import choose_agent_module
@@ -70,6 +70,9 @@ from paceline.starters.ssh.scale_hosts import (
     min_viable_workers,
 )
 from paceline.starters.ssh.ssh_paths import HostPython, HostRequirements, probe_and_sync_hosts
+from paceline.system import linux_features
+from paceline.system.linux_features import LinuxFeature
+from paceline.system.paths import realpath, relpath
 
 _AGENT_START_TIMEOUT_S = 180.0
 _AGENT_EXIT_TIMEOUT_S = 10.0  # time limit for the agents to learn that the run has ended, and to exit
@@ -111,6 +114,9 @@ class SshClusterRunner:
         """Copies this Python to each host that needs it. ``address``: for each host to try. Raises ConfigError,
         HostError."""
         ssh_hosts.check_hosts_fit_layout(self._job, self._local_host_names)
+        if not self._other_hosts:
+            return {}
+        linux_features.require(LinuxFeature.SSH)
         packages = imported_third_party_packages(self._source_files)
         requirements = HostRequirements(packages, *address, partial(is_withheld_by_job, self._job))
         pythons = probe_and_sync_hosts([host for host in self._other_hosts if host not in skipped], requirements, log)
@@ -122,6 +128,10 @@ class SshClusterRunner:
     def open(self, log: Callable[[str], None]) -> None:
         """Checks each host's software and connection, and reserves the ports. Raises ConfigError, HostError."""
         job = self._job
+        linux_features.check_job(job)
+        if job.open and (directory := realpath(os.curdir)).startswith("//"):
+            why = "other machines cannot be given a path on a network share"
+            raise HostError(f"--open does not work in {directory}", why=why, fix="copy the project to a local drive")
         self._log = log
         needs_network = self._other_hosts or job.advertise or expects_other_hosts(job)
         with listen_when_free("" if needs_network else "127.0.0.1", job.port) as endpoint:
@@ -195,9 +205,7 @@ class SshClusterRunner:
         open_run = self._open_to_invited_hosts(config) if job.open else None
         parent_socket, child_socket = socket.socketpair()
         with child_socket:
-            fd = child_socket.fileno()
-            module = choose_agent_module(config)
-            agent_process = start_module_process(module, config, fd, pass_fds=(fd,), start_new_session=True)
+            agent_process = start_agent_process(choose_agent_module(config), config, child_socket)
         sessions = AgentSessions(config, dict(enumerate((each.command for each in self._python_by_host.values()), 1)))
         restarts = RestartListener(agent_directory(config.run_directory, FIRST_HOST))
         saved_version = config.table.version

@@ -107,7 +107,7 @@ def fetch_host_report(host: str, python: Sequence[str], requirements: HostRequir
     """Gets a host's ``HostReport`` over SSH; None if the host cannot run ``python``. Raises ConfigError, HostError."""
     # Login scripts may print before the report, in any encoding, and without a line end.
     print_report = f"import json\nprint('\\n' + json.dumps(report{requirements.host_report_call_args!r}))\n"
-    program = f"{Path(host_report.__file__).read_text()}\n{print_report}"
+    program = f"{Path(host_report.__file__).read_text(encoding='utf-8')}\n{print_report}"
     process = run_over_ssh(host, quote_command_for_any_shell(*python, "-P", "-"), program.encode())
     with suppress(IndexError, msgspec.DecodeError):
         return msgspec.json.decode(process.stdout.splitlines()[-1], type=HostReport)

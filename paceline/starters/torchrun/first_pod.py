@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 _CONNECT_TIMEOUT_S = 2.0
 # A lost node closes no connections. With these values, the kernel closes one after 20 s without an answer.
-_KEEPALIVE_OPTIONS = {socket.TCP_KEEPIDLE: 4, socket.TCP_KEEPINTVL: 2, socket.TCP_KEEPCNT: 8}
+_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 4, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 8}
 _DEFAULT_SHUTDOWN_TIMEOUT_S = 30.0  # as in torchrun 2.13
 
 
@@ -63,7 +63,7 @@ class StoreConnection:
         self._shutdown_deadline_s = math.inf
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE_OPTIONS.items():
-            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
     @property
     def is_open(self) -> bool:

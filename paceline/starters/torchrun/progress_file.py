@@ -27,8 +27,8 @@ class ProgressFile:
             case Started(directory=directory):
                 self._checkpoints = CheckpointStore(Path(directory))
             case Summary(status="done"):
-                self._path.write_text(DONE)
+                self._path.write_text(DONE, encoding="utf-8")
             case AutomaticCheckpoint() | Notice(kind="checkpoint") | Summary() if self._checkpoints is not None:
                 steps = map(step_from_checkpoint_path, self._checkpoints.list_checkpoint_paths())
                 if max(steps, default=0) > self._first_step:
-                    self._path.write_text(SAVED)
+                    self._path.write_text(SAVED, encoding="utf-8")

@@ -66,7 +66,9 @@ from paceline.starters.remote_process import (
 from paceline.starters.torchrun import rendezvous, torchrun_coordinator, torchrun_node
 from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinatorHandle, TorchrunEnvironment
 from paceline.starters.torchrun.trial_process import TRIAL_PARENT_ENV_VAR, TRIAL_STORE_KEY, TrialProcess
-from paceline.system.map_via_proc import host_id
+from paceline.system import linux_features
+from paceline.system.host_identity import host_id
+from paceline.system.linux_features import LinuxFeature
 from paceline.system.prctl import die_with_parent
 
 # keeps alive the store that rank 0 serves when there is no torchrun, so that restarted ranks can use it
@@ -95,6 +97,7 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
     ``options``: fields of Job; only those of rank 0 are used. Raises HostError and ConfigError. If this rank is a
     server or has nothing to do, raises SystemExit at the end of the run.
     """
+    linux_features.require(LinuxFeature.TORCHRUN)
     try:
         return _join_job(options)
     except ScriptError as error:  # in the trial run; the coordinator has printed the traceback

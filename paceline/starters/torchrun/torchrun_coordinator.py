@@ -39,7 +39,7 @@ from paceline.starters.coordinator_address import start_module_process
 from paceline.starters.torchrun import rendezvous
 from paceline.starters.torchrun.torchrun_node import ReplicationAddress
 from paceline.starters.torchrun.trial_process import TRIAL_STORE_KEY, TrialProcess
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 _LIVENESS_TIMEOUT_S = 5.0  # a running coordinator on another host answers within this time
 _PROXY_START_TIMEOUT_S = 2.0  # the longest that a new proxy process needs to start listening
@@ -435,7 +435,7 @@ def _spawn_coordinator_process(
         )
         store.set(_replication_address_store_key(generation), msgspec.json.encode(address))
 
-    with os.fdopen(readable) as lines, TrialProcess(store) as trial_process:
+    with os.fdopen(readable, encoding="utf-8") as lines, TrialProcess(store) as trial_process:
         while True:
             coordinator = msgspec.structs.replace(
                 _read_startup_reports(process, lines, forward_report),

@@ -166,7 +166,7 @@ class CheckpointReplicator:
                 stale_marker.unlink()
             self._shared_directory_probe_file.touch()
             if is_new:
-                (self._run_directory / saved_runs.RUN_ID_FILE).write_text(secrets.token_hex(16))
+                (self._run_directory / saved_runs.RUN_ID_FILE).write_text(secrets.token_hex(16), encoding="utf-8")
         self._thread = threading.Thread(target=self._replication_loop, name="paceline-copies", daemon=True)
         self._thread.start()
 

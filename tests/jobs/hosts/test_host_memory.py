@@ -6,6 +6,7 @@ import ctypes
 import mmap
 import os
 import weakref
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,7 @@ from paceline.hosts.proxy import gradient_route_proxy, unused_slot
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.protocol.hosts import regrouping_rules
 from paceline.system import segment
+from paceline.system.process_memory import discard_shared_pages
 from paceline.system.system_calls import libc
 from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.remote_training import with_fixed_weights
@@ -116,7 +118,7 @@ def test_faults_leave_no_memory_behind(hosts, options, num_faults, monkeypatch: 
         track(owner, "__init__", lambda self, _: self)
     monkeypatch.setattr(regrouping_rules, "MIN_STABLE_STEPS", 1)
     monkeypatch.setattr(regrouping_rules, "_COST_FACTOR", 0)
-    monkeypatch.setattr(unused_slot, "HUGE_PAGE_BYTES", mmap.PAGESIZE)
+    monkeypatch.setattr(unused_slot, "discard_shared_pages", partial(discard_shared_pages, page_bytes=mmap.PAGESIZE))
     counts, shares = [], []
     join = gradient_route_proxy.GradientRoute.join_allreduce
 

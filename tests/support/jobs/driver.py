@@ -56,7 +56,7 @@ from paceline.protocol.replica_comparison import ReplicaComparison
 from paceline.run.session import Run
 from paceline.starters.remote_process import connect_worker_to_proxy
 from paceline.system import segment
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 from paceline.system.system_calls import libc
 from tests.support import replica_warnings
 from tests.support.jobs import torch_defaults

@@ -49,6 +49,7 @@ _SET_IN_FORKS = ("PYTHONHASHSEED", "PYTHONUNBUFFERED", "TORCH_NCCL_")
 _HASH_SEED = "0"  # what a run with the default --seed gives its workers
 _PADDING_BYTES = 1 << 16  # in the server's argv and environ, which each fork overwrites with its own
 _PR_SET_CHILD_SUBREAPER, _CLONE_NEWNET = 36, 0x40000000
+_PACKETS = socket.SocketKind.SOCK_SEQPACKET  # the stand-in for macOS removes the module's constant
 _exec_child = subprocess.Popen._execute_child  # private; its arguments are the same in CPython 3.11 and 3.13
 
 
@@ -176,7 +177,7 @@ def _inherited_state() -> str:
 
 
 def _start_server() -> ForkServer:
-    client_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    client_end, server_end = socket.socketpair(socket.AF_UNIX, _PACKETS)
     code = f"from {__name__} import main; main({server_end.fileno()}, {os.getpid()})"
     padding = "x" * _PADDING_BYTES
     with server_end:
@@ -212,7 +213,7 @@ def main(descriptor: int, parent: int) -> NoReturn:
     while True:
         request, descriptors = _serve(connection)
         _enter(request)
-        client_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        client_end, server_end = socket.socketpair(socket.AF_UNIX, _PACKETS)
         program = os.getpid()
         if os.fork():
             break

@@ -8,9 +8,9 @@ from paceline.errors import HostError
 from paceline.network.advertised_address import (
     NetworkInterface,
     choose_address,
-    default_route_interface,
     list_local_interfaces,
 )
+from paceline.system.default_route import parse_default_interface
 
 LO = NetworkInterface("lo", ("127.0.0.1", "::1"))
 ETH = NetworkInterface("eth0", ("fe80::1", "2001:db8::5", "10.0.0.5"), speed_mbit=1000)
@@ -75,8 +75,8 @@ def test_default_route_has_lowest_metric() -> None:
         "eth0\t00000000\t0100000A\t0003\t0\t0\t100\t00000000\t0\t0\t0\n"
         "ib0\t0000A8C0\t00000000\t0001\t0\t0\t50\t00FFFFFF\t0\t0\t0\n"
     )
-    assert default_route_interface(routes) == "eth0"
-    assert default_route_interface(routes.splitlines()[0]) is None
+    assert parse_default_interface(routes) == "eth0"
+    assert parse_default_interface(routes.splitlines()[0]) is None
 
 
 def test_local_host_has_address() -> None:

@@ -16,8 +16,7 @@ from paceline.system import system_calls
 @pytest.fixture(params=["Python's own", "the C library's"], autouse=True)
 def functions(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "the C library's":
-        for module, name in ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal")):
-            monkeypatch.delattr(module, name, raising=False)  # conda's Python has none of them
+        monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's Python
 
 
 def test_sealed_memfd_keeps_size() -> None:

@@ -11,8 +11,8 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.network.shared_port import check_peer_uid
-from paceline.system.host_limits import raise_open_file_limit_if_near
+from paceline.system.host_limits import raise_open_file_limit
+from paceline.system.local_sockets import check_peer_user
 from paceline.system.socket_frames import receive_frame, send_frame
 from paceline.system.system_calls import memfd_create
 
@@ -35,7 +35,7 @@ class MemoryFileHolder:
         """Answers one request. Call this when ``listener`` is readable."""
         with suppress(OSError), self.listener.accept()[0] as sock:
             sock.settimeout(_REQUEST_TIMEOUT_S)
-            check_peer_uid(sock)
+            check_peer_user(sock)
             name = os.fsdecode(bytes(receive_frame(sock, _MAX_PATH_BYTES)))
             code = 0
             try:
@@ -58,7 +58,7 @@ class MemoryFileHolder:
                 os.close(self._fd_by_path.pop(path))
             fd = memfd_create("paceline-rows")
             self._fd_by_path[path] = fd
-            raise_open_file_limit_if_near(fd)
+            raise_open_file_limit(fd)
             path.symlink_to(f"/proc/{os.getpid()}/fd/{fd}")
 
     def _close_deleted(self) -> None:

@@ -15,8 +15,9 @@ from paceline.errors import HostError
 from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingServerAddress
 from paceline.network import tls
 from paceline.network.job_key import JobKey
-from paceline.network.shared_port import check_peer_uid, current_shared_port, open_connection
-from paceline.system.map_via_proc import host_id
+from paceline.network.shared_port import current_shared_port, open_connection
+from paceline.system.host_identity import host_id
+from paceline.system.local_sockets import check_peer_user
 from paceline.system.socket_frames import receive_frame, send_frame
 
 MAX_MESSAGE_BYTES = 1 << 32  # maximum message size: enough for the gradient of eight million rows of 128 floats
@@ -62,7 +63,7 @@ def connect(address: EmbeddingServerAddress, key: bytes, timeout_s: float) -> so
         if address.host_id == host_id() or address.tcp_address is None:
             sock = stack.enter_context(socket.socket(socket.AF_UNIX))
             sock.connect(address.unix_socket)
-            check_peer_uid(sock)
+            check_peer_user(sock)
         else:
             sock = stack.enter_context(open_connection(address.tcp_address, _HANDSHAKE_TIMEOUT_S))
             _configure_tcp(sock, timeout_s)
@@ -80,7 +81,7 @@ def authenticate_peer(sock: socket.socket, key: bytes) -> socket.socket:
     with ExitStack() as stack:
         stack.enter_context(sock)
         if sock.family == socket.AF_UNIX:
-            check_peer_uid(sock)
+            check_peer_user(sock)
         else:
             _configure_tcp(sock, _HANDSHAKE_TIMEOUT_S)
             sock = stack.enter_context(_tls_credentials(key).server_context.wrap_socket(sock, server_side=True))

@@ -24,7 +24,9 @@ from paceline.extensions.embeddings.servers import server_sockets, supervisor
 from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingServerAddress, HostServerAddresses
 from paceline.network.job_key import KEY_BYTES
 from paceline.paces import MAX_WORKERS
-from paceline.system.map_via_proc import host_id
+from paceline.system import linux_features
+from paceline.system.host_identity import host_id
+from paceline.system.linux_features import LinuxFeature
 from paceline.system.offloading import disk_temp_directory
 from paceline.system.spawn import python_call_command
 
@@ -55,6 +57,7 @@ def find_or_start_servers(
 
     ``run_name``: the run's name. ``address``: this host's IP address; empty if the run has only one host.
     """
+    linux_features.require(LinuxFeature.EMBEDDING_SERVERS)
     placement = msgspec.msgpack.decode(
         run.set_shared_value_if_absent(PLACEMENT_KEY, b"")
         or run.set_shared_value_if_absent(PLACEMENT_KEY, _propose_placement(run, job)),

@@ -9,7 +9,6 @@ holder completes its change.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -38,6 +37,7 @@ from paceline.extensions.embeddings.servers.embedding_messages import OpenGroup,
 from paceline.extensions.embeddings.servers.gradient_buffers import GradientBuffers
 from paceline.extensions.embeddings.servers.tensor_encoding import decode_gradient, decode_keys, tensor_to_bytes
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps, steps_to_apply
+from paceline.system.file_locks import lock_bytes, unlock_bytes
 
 StepsByOptimizer = Mapping[int, RecentSteps]
 
@@ -51,14 +51,14 @@ class _Partition:
         self.thread_lock = threading.Lock()
 
     @contextmanager
-    def locked(self, mode: int) -> Iterator[None]:
+    def locked(self, *, is_shared: bool) -> Iterator[None]:
         # Unlike flock, these locks are not inherited by a fork, which could outlive a killed holder.
         with self.thread_lock:
             try:
-                fcntl.lockf(self._lock_fd, mode, 1, self.number)
+                lock_bytes(self._lock_fd, self.number, is_shared=is_shared)
                 yield
             finally:
-                fcntl.lockf(self._lock_fd, fcntl.LOCK_UN, 1, self.number)
+                unlock_bytes(self._lock_fd, self.number)
 
 
 class SharedRows:
@@ -96,7 +96,7 @@ class SharedRows:
         sketch_file = self._directory.open_in_memory(f"sketch-{group.group_id}") if has_sketch else None
         for partition in self._partitions:
             directory = self._directory.subdirectory(f"group-{group.group_id}-{partition.number}")
-            with partition.locked(fcntl.LOCK_EX):
+            with partition.locked(is_shared=False):
                 store = RowStore(group.specs, directory, partition.budget, sketch_file)
                 partition.stores = partition.stores | {group.group_id: store}
                 self.groups = self.groups | {group.group_id: group}
@@ -106,7 +106,7 @@ class SharedRows:
         """Locks the group's stores, and applies these steps. Only the server's process may call this."""
         with ExitStack() as stack:
             for partition in self._partitions_by_number:
-                stack.enter_context(self._up_to_date(partition, recent_steps, fcntl.LOCK_EX))
+                stack.enter_context(self._up_to_date(partition, recent_steps, is_shared=False))
             yield [self._store(partition, group) for partition in self._partitions_by_number]
 
     def handle(
@@ -117,7 +117,7 @@ class SharedRows:
                 return self._read_rows(command, recent_steps)
             case embedding_messages.PrefetchRows():
                 for partition in self._partitions:
-                    with self._up_to_date(partition, {}, fcntl.LOCK_SH):
+                    with self._up_to_date(partition, {}, is_shared=True):
                         for query in command.queries:
                             self._store(partition, query.group_id).files.read_ahead(*self._keys(query, partition))
             case embedding_messages.StoreGradients():
@@ -153,13 +153,13 @@ class SharedRows:
                 for partition in self._partitions_by_number:
                     stack.enter_context(partition.thread_lock)
                 try:  # one system call locks all partitions
-                    fcntl.lockf(self._lock_file.fd, fcntl.LOCK_SH, len(stores))
+                    lock_bytes(self._lock_file.fd, count=len(stores), is_shared=True)
                     if all(store.files.refresh() and store.last_applied_step >= step for store in stores):
                         return look_up_directly(stores, table, ids)
                 finally:
-                    fcntl.lockf(self._lock_file.fd, fcntl.LOCK_UN, len(stores))
+                    unlock_bytes(self._lock_file.fd, count=len(stores))
             for partition in self._partitions:
-                with self._up_to_date(partition, recent_steps, fcntl.LOCK_SH):
+                with self._up_to_date(partition, recent_steps, is_shared=True):
                     pass
 
     def _read_rows(
@@ -169,7 +169,7 @@ class SharedRows:
         warnings = []
         has_spilled = False
         for partition in self._partitions:
-            with self._up_to_date(partition, recent_steps, fcntl.LOCK_SH):
+            with self._up_to_date(partition, recent_steps, is_shared=True):
                 for query, query_pieces in zip(command.queries, pieces, strict=True):
                     store = self._store(partition, query.group_id)
                     keys = self._keys(query, partition)
@@ -204,19 +204,19 @@ class SharedRows:
     def _apply_steps(self, recent_steps: StepsByOptimizer, partitions: Iterable[_Partition]) -> None:
         for partition in partitions:
             if self._lacks_steps(partition, recent_steps):  # checked without the lock, so the result may be stale
-                with self._up_to_date(partition, recent_steps, fcntl.LOCK_EX):
+                with self._up_to_date(partition, recent_steps, is_shared=False):
                     pass
 
     @contextmanager
-    def _up_to_date(self, partition: _Partition, recent_steps: StepsByOptimizer, mode: int) -> Iterator[None]:
-        """Applies the steps that the partition lacks, then holds its lock in ``mode`` or a stronger mode."""
-        if mode == fcntl.LOCK_SH:
-            with partition.locked(mode):
+    def _up_to_date(self, partition: _Partition, recent_steps: StepsByOptimizer, *, is_shared: bool) -> Iterator[None]:
+        """Applies the steps that the partition lacks, then holds its lock, which may be exclusive in any case."""
+        if is_shared:
+            with partition.locked(is_shared=True):
                 is_whole = all(store.files.refresh() for store in partition.stores.values())
                 if is_whole and not self._lacks_steps(partition, recent_steps):
                     yield
                     return
-        with partition.locked(fcntl.LOCK_EX):
+        with partition.locked(is_shared=False):
             for store in partition.stores.values():
                 store.files.recover()
             for group_id, store in partition.stores.items():

@@ -9,7 +9,6 @@ replaced. It deletes the rows when it exits; only checkpoints outlive a run.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import signal
@@ -33,6 +32,7 @@ from paceline.extensions.embeddings.servers.embedding_messages import ServerFile
 from paceline.extensions.embeddings.servers.memory_files import MemoryFileHolder
 from paceline.network.shared_port import accept_connection
 from paceline.protocol.coordinator import describe_exit_status
+from paceline.system.file_locks import lock_file
 from paceline.system.prctl import die_with_parent, set_process_name
 from paceline.system.system_calls import wait_readable
 
@@ -204,7 +204,7 @@ def delete_abandoned_row_directories(parent: Path) -> None:
             status = directory.lstat()
             if status.st_uid == os.geteuid() and stat.S_ISDIR(status.st_mode):
                 with (directory / "lock").open("r+b") as lock:  # on NFS, LOCK_EX needs write access (flock(2))
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    lock_file(lock.fileno(), wait=False)
                     shutil.rmtree(directory)
 
 
@@ -214,7 +214,7 @@ def _create_locked_directory(parent: Path) -> Path:
     directory = Path(tempfile.mkdtemp(prefix=_host_directory_prefix(), dir=parent))
     lock = os.open(directory / "new", os.O_CREAT | os.O_RDWR, 0o600)
     with suppress(OSError):  # Lustre may lack locks (noflock); in that case, other runs never delete this directory
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        lock_file(lock)
         (directory / "new").rename(directory / "lock")
     return directory
 

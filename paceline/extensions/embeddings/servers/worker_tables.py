@@ -39,7 +39,7 @@ from paceline.extensions.embeddings.servers.remote_rows import RemoteRowReader, 
 from paceline.extensions.embeddings.servers.shared_rows import SharedRows
 from paceline.extensions.embeddings.servers.table_groups import TableGroup, divide_into_groups, split_gradient
 from paceline.protocol.applied_steps import RecentSteps
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 T = TypeVar("T")
 

@@ -203,7 +203,7 @@ def test_auto_checkpoints_leave_half_of_disk_and_warn_once(tmp_path: Path, monke
     measured.send_all_parts(1)
     files = [file for file in measured.store.list_checkpoint_paths()[0].iterdir() if file.name != "manifest.json"]
     size_bytes = sum(file.stat().st_size for file in files)
-    monkeypatch.setattr(CheckpointStore, "_free_bytes", lambda self: 1.5 * size_bytes)
+    monkeypatch.setattr("paceline.core.checkpoint.checkpoints.free_disk_bytes", lambda directory: 1.5 * size_bytes)
     job = WriterHarness(tmp_path, is_automatic=True)
     job.send_all_parts(1)
     job.send_all_parts(2)

@@ -25,10 +25,10 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from paceline.core.checkpoint import checkpoints
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import DTYPES, RawTensor
 from paceline.errors import ConfigError, HostError
+from paceline.system.file_io import fsync_path
 
 SHAPES = [(), (1,), (5,), (2, 3), (0,), (2, 0, 3)]
 
@@ -625,7 +625,7 @@ def test_leftover_directories_are_ignored_then_removed(store_with_two_steps: Che
 
 # --- when the machine fails ---
 
-CALLS = ("open", "write", "fsync", "mkdir", "rename", "unlink", "rmdir", "listdir", "statvfs")
+CALLS = ("open", "write", "fsync", "mkdir", "replace", "unlink", "rmdir", "listdir", "statvfs")
 
 
 class SyscallRecorder:
@@ -642,7 +642,7 @@ class SyscallRecorder:
     def _wrapped(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
             on = os.readlink(f"/proc/self/fd/{args[0]}") if isinstance(args[0], int) else str(args[0])
-            self.log.append((name, on, str(args[1]) if name == "rename" else ""))
+            self.log.append((name, on, str(args[1]) if name == "replace" else ""))
             if self.fails(len(self.log)):
                 raise self.error
             if name != "fsync":  # what it does shows only when the power fails
@@ -706,7 +706,7 @@ def test_rename_follows_fsync_and_precedes_removal(
         f"{store_with_two_steps.directory}/.new-step-00000003",
         f"{store_with_two_steps.directory}/step-00000003",
     )
-    named = log.index(("rename", temporary, new))
+    named = log.index(("replace", temporary, new))
     for file in FILES:
         on = f"{temporary}/{file}"
         writes = [place for place, (call, where, _) in enumerate(log) if (call, where) == ("write", on)]
@@ -722,7 +722,7 @@ def test_rename_follows_fsync_and_precedes_removal(
     ]
     taken = log.index(
         (
-            "rename",
+            "replace",
             f"{store_with_two_steps.directory}/step-00000001",
             f"{store_with_two_steps.directory}/.old-step-00000001",
         )
@@ -747,7 +747,7 @@ def test_unsupported_directory_fsync_is_tolerated() -> None:
     with pytest.raises(OSError, match="Invalid argument"):
         os.fsync(descriptor)
     os.close(descriptor)
-    checkpoints.fsync_path(directory)
+    fsync_path(directory)
 
 
 def test_failed_removal_of_old_checkpoints_is_reported(

@@ -19,7 +19,7 @@ from torch.utils.data import (
     random_split,
 )
 
-from paceline.core.data.fingerprint import fingerprint_of_loader
+from paceline.core.data.fingerprint import fingerprint_of_batch, fingerprint_of_loader, rounded_fingerprint_of_batch
 
 
 def random_dataset(
@@ -116,3 +116,13 @@ def test_fingerprint_is_equal_for_same_data(make: Any) -> None:
         DataLoader(make(), batch_size=4)
     )
     assert fingerprint_of_loader([make()]) == fingerprint_of_loader([make()])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_last_bit_does_not_change_fingerprints_between_machines(dtype: torch.dtype) -> None:
+    local = torch.arange(1, 13, dtype=dtype).view(4, 3)
+    remote = torch.nextafter(local, local + 1)
+    assert fingerprint_of_batch([local]) != fingerprint_of_batch([remote])
+    assert rounded_fingerprint_of_batch([local]) == rounded_fingerprint_of_batch([remote])
+    assert rounded_fingerprint_of_batch([local]) != rounded_fingerprint_of_batch([local + 1])
+    assert len({fingerprint_of_loader(DataLoader(TensorDataset(data))) for data in (local, remote)}) == 1

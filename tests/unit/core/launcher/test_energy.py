@@ -66,7 +66,7 @@ def test_unreadable_energy_is_unknown_with_reason(tmp_path: Path, monkeypatch: p
     assert begun.source_description.startswith("its counter cannot be read any more")
     read = Path.read_text
 
-    def refuse(path: Path) -> str:
+    def refuse(path: Path, **options: str) -> str:
         if path.name == "energy_uj":
             raise PermissionError(path)
         return read(path)

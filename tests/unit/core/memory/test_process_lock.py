@@ -163,7 +163,7 @@ def test_next_holder_rolls_back_killed_holders_writes(fd: int) -> None:
     other, _ = lock()
     other.try_recover()  # the holder is alive
     assert (memory[5], memory[6]) == (2, 3)
-    holder.close_after_fork()  # the kernel does so when it dies
+    holder._file_mutex.release()  # the kernel does so when it dies
     other.try_recover()
     assert (memory[5], memory[6]) == (1, 0)
     assert is_free(fd)

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from paceline.core.process.loader_processes import exit_with_process
+from paceline.system.processes import exit_with_process
 
 
 @pytest.mark.parametrize("error", [errno.ENOSYS, errno.EPERM])
@@ -17,7 +17,7 @@ def test_loader_process_exits_with_worker_without_pidfd(monkeypatch: pytest.Monk
     def refuse(pid: int) -> int:
         raise OSError(error, os.strerror(error))
 
-    monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
+    monkeypatch.setattr("paceline.system.processes.pidfd_open", refuse)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as worker:
         if not (loader := os.fork()):
             try:

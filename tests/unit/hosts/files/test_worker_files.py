@@ -26,7 +26,7 @@ from paceline.protocol.hosts.saved_files import SavedFile, Writer
 from paceline.starters.coordinator_address import reserve_file_port
 from paceline.starters.ssh import leftovers
 from paceline.system.file_clock import read_file_clock_ns
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 
 class TwoMachines:

@@ -13,7 +13,7 @@ from paceline.hosts.remote.adopted_worker import can_adopt_worker, send_run_desc
 from paceline.paces import parse_pace
 from paceline.protocol import messages
 from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 
 def adoption_request(
@@ -44,9 +44,9 @@ def test_colocated_worker_is_adopted_unless_hosts_allreduce(
 
 @pytest.mark.parametrize("pid", [os.getpid(), os.getppid()], ids=["it", "another"])
 def test_adoption_is_granted_only_to_requesting_process(pid: int) -> None:
-    address = b"\0paceline-test-" + os.urandom(8).hex().encode()
+    address = b"paceline-test-" + os.urandom(8).hex().encode()
     with socket.socket(socket.AF_UNIX) as endpoint, open(os.devnull) as file:
-        endpoint.bind(address)
+        endpoint.bind(b"\0" + address)
         endpoint.listen(1)
         sock = send_run_descriptors(adoption_request(pid=pid, endpoint=address), b"setup", (file.fileno(),) * 3)
         accepted, _ = endpoint.accept()

@@ -45,8 +45,8 @@ def forkserver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Agen
 
 
 def test_forked_process_behaves_like_new_one(forkserver: AgentForkserver, tmp_path: Path) -> None:
-    with (tmp_path / "log").open("wb") as log:
-        early = forkserver.fork("program", "wait", log.fileno(), log=log)
+    with (tmp_path / "log").open("wb") as log, socket.socket() as sock:
+        early = forkserver.fork("program", "wait", sock, log=log)
         early.kill()  # while the forkserver imports
         assert early.wait() == -signal.SIGKILL
         assert forkserver.fork("missing_module", 0, log=log).wait() == 1
@@ -65,7 +65,7 @@ def test_forked_process_ends_when_killed_or_with_forkserver(forkserver: AgentFor
         test_end, process_end = socket.socketpair()
         with test_end, (tmp_path / "log").open("wb") as log:
             with process_end:
-                process = forkserver.fork("program", "wait", process_end.fileno(), log=log)
+                process = forkserver.fork("program", "wait", process_end, log=log)
             assert test_end.recv(1) == b"x"
             (forkserver.start_if_not_running()[0] if kills_forkserver else process).kill()
             assert (process.wait(), test_end.recv(1)) == (-signal.SIGKILL, b"")

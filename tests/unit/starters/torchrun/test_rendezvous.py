@@ -14,7 +14,7 @@ from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.starters.torchrun import rendezvous, torchrun_coordinator
 from paceline.starters.torchrun.rendezvous import RankHostAndKeyReport
 from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinatorHandle, TorchrunEnvironment
-from paceline.system.map_via_proc import host_id
+from paceline.system.host_identity import host_id
 
 LOCAL_REPORT = RankHostAndKeyReport(host_id(), "1")
 

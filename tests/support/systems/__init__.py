@@ -1,0 +1,1 @@
+"""Other operating systems, as far as Linux can stand in for them."""
