@@ -2,6 +2,7 @@
 
 On x86-64 it is not needed: without it steps take longer, those with sparse rows or a codec a few times, and
 ``paceline doctor`` says so. On other processors several processes cannot train without it (core/memory/atomics.py).
+Nothing is compiled for Windows.
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ FLAGS = ("-O3", "-ffp-contract=off", "-fno-math-errno", "-fPIC", "-shared", "-Wa
 class Compile(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """A library lies beside its source, so that an editable installation finds it."""
-        made = [library for folder in FOLDERS if (library := self._compile(Path(self.root, "paceline", folder)))]
-        if not made:
-            return
-        build_data["artifacts"] += [str(library.relative_to(self.root)) for library in made]
-        build_data["pure_python"] = False
-        build_data["tag"] = f"py3-none-{sysconfig.get_platform().replace('-', '_').replace('.', '_')}"
+        platform = sysconfig.get_platform().replace("-", "_").replace(".", "_")
+        is_windows = platform.startswith("win")
+        folders = () if is_windows else FOLDERS
+        made = [library for folder in folders if (library := self._compile(Path(self.root, "paceline", folder)))]
+        if made or is_windows:  # a wheel for any platform would keep pip from compiling the source package elsewhere
+            build_data["artifacts"] += [str(library.relative_to(self.root)) for library in made]
+            build_data["pure_python"] = False
+            build_data["tag"] = f"py3-none-{platform}"
 
     def _compile(self, folder: Path) -> Path | None:
         library, sources = folder / "libcompiled.so", sorted(folder.glob("*.c"))

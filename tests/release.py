@@ -1,9 +1,6 @@
 """Builds the packages of a release in dist/, checks them in fresh environments, and says what is left to a person.
 
 ``python -m tests.release [NAME...]``: with names, only in these environments of ``tests.versions``.
-
-There is a wheel with the compiled parts for this processor (x86-64), and the source package. From that pip compiles on
-other processors, or installs without the compiled parts if there is no C compiler.
 """
 
 from __future__ import annotations
@@ -13,17 +10,16 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
 import paceline
+from tests.packages import build_packages, unpacked_source
 from tests.support.paths import ROOT
 from tests.versions import ENVIRONMENTS, check, find_conda
 
-DIST = ROOT / "dist"
 CHANGELOG = ROOT / "CHANGELOG.md"
 VERSION_FILE = ROOT / "paceline" / "__init__.py"
 VERSION = paceline.__version__.partition(".dev")[0]  # between releases, the version is the next one with ".dev0"
@@ -36,11 +32,8 @@ def main(names: Sequence[str]) -> int:
         return 2
     CHANGELOG.write_text(date_changelog(CHANGELOG.read_text(encoding="utf-8")), encoding="utf-8")
     VERSION_FILE.write_text(remove_dev_suffix(VERSION_FILE.read_text(encoding="utf-8")), encoding="utf-8")
-    source, wheel = _build()
-    with tempfile.TemporaryDirectory() as directory:
-        with tarfile.open(source) as packed:
-            packed.extractall(directory, filter="data")
-        unpacked = Path(directory, source.name.removesuffix(".tar.gz"))
+    source, wheel = build_packages()
+    with unpacked_source(source) as unpacked:
         if not _trains_without_compiler(unpacked):
             return 1
         shutil.rmtree(unpacked / "paceline")
@@ -48,7 +41,7 @@ def main(names: Sequence[str]) -> int:
     if failed:
         print(f"error: the wheel does not pass with {', '.join(failed)}: see above", file=sys.stderr)
         return 1
-    print(remaining_steps(source, wheel))
+    print(remaining_steps())
     return 0
 
 
@@ -62,10 +55,10 @@ def remove_dev_suffix(source: str) -> str:
     return source.replace(f'__version__ = "{paceline.__version__}"', f'__version__ = "{VERSION}"', 1)
 
 
-def remaining_steps(source: Path, wheel: Path) -> str:
+def remaining_steps() -> str:
     steps = [
         f"git commit --all --message 'Release {VERSION}' && git tag v{VERSION} && git push --tags origin HEAD",
-        f".venv/bin/twine upload dist/{source.name} dist/{wheel.name}",
+        "watch the workflow publish.yml publish that tag; or, without GitHub: .venv/bin/twine upload dist/*",
         "write the next version as X.Y.0.dev0 in paceline/__init__.py, and as '## X.Y.0 - unreleased' in CHANGELOG.md",
     ]
     if "urls" not in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]:
@@ -92,24 +85,6 @@ def _release_blocker(names: Sequence[str], found: int) -> str:
 
 def _git(*command: str) -> list[str]:
     return subprocess.run(["git", *command], cwd=ROOT, check=True, capture_output=True, text=True).stdout.splitlines()
-
-
-def _build() -> tuple[Path, Path]:
-    """Returns the source package, and the wheel that is built from it, with the name that PyPI accepts."""
-    shutil.rmtree(DIST, ignore_errors=True)
-    with tempfile.TemporaryDirectory() as directory:
-        subprocess.run([sys.executable, "-m", "build", "--outdir", directory, ROOT], check=True)
-        (source,) = Path(directory).glob("*.tar.gz")
-        (built,) = Path(directory).glob("*.whl")
-        if built.stem.endswith("-any"):
-            sys.exit("error: the wheel has no compiled parts\nfix:   install a C compiler, or set CC")
-        repair = [sys.executable, "-m", "auditwheel", "repair", "--wheel-dir", DIST, built]
-        tools = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # patchelf, which auditwheel needs
-        subprocess.run(repair, check=True, env=os.environ | {"PATH": tools})
-        shutil.copy(source, DIST)
-    (wheel,) = DIST.glob("*.whl")
-    subprocess.run([sys.executable, "-m", "twine", "check", "--strict", DIST / source.name, wheel], check=True)
-    return DIST / source.name, wheel
 
 
 def _trains_without_compiler(unpacked: Path) -> bool:
