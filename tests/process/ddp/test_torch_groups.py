@@ -13,6 +13,7 @@ from tests.support.ddp.sharded import KINDS, commands, trained_steps
 from tests.support.processes import pause_points
 from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import Runner
+from tests.support.released_version import Release
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -63,6 +64,19 @@ def test_step_limit_and_resume_matches_torchrun(num_steps: str, runner: Runner, 
     stopped = start_paceline(runner, command, *TORCH_GROUPS, "--steps", num_steps, "--checkpoint-every", "1").end()
     assert (stopped.code, stopped.summary["steps"]) == (0, int(num_steps)), stopped.err
     assert_refused(resume_run(runner, stopped, "--process-groups", "paceline"), "has process-groups torch")
+    assert_finished(resume_run(runner, stopped, "--steps", "1000"))
+    assert read_outcome(runner.cwd) == oracle(command)
+
+
+@pytest.mark.slow
+def test_sharded_run_of_version_0_7_resumes(
+    runner: Runner, oracle: Oracle, release: Release, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = f"sharded_loop.py {MIXTURES[0]}"
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(release("0.7.0")))
+        stopped = start_paceline(runner, command, *TORCH_GROUPS, "--steps", "16", "--checkpoint-every", "16").end()
+    assert (stopped.code, stopped.info["versions"]["paceline"]) == (0, "0.7.0"), stopped.err
     assert_finished(resume_run(runner, stopped, "--steps", "1000"))
     assert read_outcome(runner.cwd) == oracle(command)
 
