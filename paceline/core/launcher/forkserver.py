@@ -31,9 +31,7 @@ def main(descriptor: int, parent_pid: int, *modules: str) -> None:
     die_with_parent(parent_pid)
     set_process_name("paceline:zygote")
     allocator.remove_malloc_tunables(os.environ)
-    # The launcher handles these signals.
-    for signum in JOB_SIGNALS:
-        signal.signal(signum, signal.SIG_IGN)
+    ignore_job_signals()
     channel = Channel(socket.socket(fileno=descriptor))
     stdin = SharedStdin()
     gc.disable()  # makes the imports a sixth faster
@@ -63,6 +61,12 @@ def main(descriptor: int, parent_pid: int, *modules: str) -> None:
     for pid in children:
         os.kill(pid, signal.SIGKILL)
     os._exit(0)  # sys.exit() would take 0.25 s with torch imported
+
+
+def ignore_job_signals() -> None:
+    """Leaves these signals to the launcher. A worker installs handlers of its own before its script runs."""
+    for signum in JOB_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
 
 
 def preload_modules(modules: Sequence[str]) -> dict[str, str]:

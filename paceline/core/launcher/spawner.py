@@ -20,7 +20,7 @@ from typing import NoReturn
 import msgspec
 
 from paceline import __version__
-from paceline.core.launcher.forkserver import preload_modules
+from paceline.core.launcher.forkserver import ignore_job_signals, preload_modules
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.process.standard_input import SharedStdin
 from paceline.protocol import messages
@@ -112,6 +112,7 @@ class Spawner:
 
 def main(parent_pid: int, channel_fd: int) -> NoReturn:
     """Imports torch, waits for a role, and runs it."""
+    ignore_job_signals()
     modules = msgspec.json.decode(sys.stdin.buffer.read(), type=list[str])
     with suppress(Exception):  # the import below fails again, and then its error goes to the log
         preload_modules(modules)
