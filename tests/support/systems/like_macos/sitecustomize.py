@@ -29,7 +29,9 @@ MISSING = {
 
 def is_called_by_paceline():
     """The tests' own code and other libraries keep all of Linux. psutil has code of its own for macOS."""
-    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(2)))
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(2))]
+    if any(frame.f_code.co_name == "_inherited_state" for frame in frames):
+        return False  # the tests' fork server, through paceline's patch of ``open``
     packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames]
     return next((name for name in packages if name not in sys.stdlib_module_names), "") == "paceline" and (
         "psutil" not in packages
