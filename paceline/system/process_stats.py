@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -68,8 +69,16 @@ def process_start_time_ns() -> int:
 def process_state(proc: Path, pid: int) -> str:
     """Returns a process's state: R (computes), S or D (sleeps), T (stopped), or "" if it is gone."""
     if not IS_LINUX:
-        return "S"  # so only its CPU time tells whether it computes
+        return "T" if _is_stopped(pid) else "S"  # so only its CPU time tells whether it computes
     return (_read_proc_stat(proc / str(pid)) or ("", [""]))[1][0]
+
+
+def _is_stopped(pid: int) -> bool:
+    import psutil
+
+    with suppress(psutil.Error, OSError):  # it has ended
+        return hasattr(signal, "SIGSTOP") and psutil.Process(pid).status() == psutil.STATUS_STOPPED
+    return False
 
 
 def stopped_child_name(proc: Path, pid: int) -> str:
