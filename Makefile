@@ -146,7 +146,8 @@ groups: $(READY) ## the tests of pace sync with gradients that torch's process g
 	@TEST_GROUPS=gloo $(PYTEST) -m "(ci or not long) and not shared_memory" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
 
 # The tests of whole processes that need nothing which only Linux has.
-PORTABLE = run resume kills deaths one_hash interrupt errors input_prompts launch scale leases sums paces
+PORTABLE = run resume kills deaths one_hash interrupt errors input_prompts launch scale leases sums paces hangs \
+  checkpoint_faults closed_output loader_workers resume_with_early_kills scale_servers shared_files state_transfer
 
 portable: $(READY) ## the tests of whole processes with the code for macOS, and without what macOS lacks
 	@_PACELINE_PORTABLE=1 $(PYTEST) -m "(ci or not long) and not linux_only" $(PORTABLE:%=tests/process/test_%.py) $(ARGS)
