@@ -268,6 +268,21 @@ def check_staleness(worker: int, staleness: int, clocks: IntColumn, run_state: R
     return None
 
 
+def clock_after_wait(worker: int, clocks: IntColumn, run_state: RunStateView) -> int:
+    """Returns the clock with which ``worker`` goes on after a wait in which others have trained: at least that of the
+    slowest of them. Workers that still wait at the end of their shards are about to raise their own clocks, so they
+    count only if no other worker does."""
+    peers = [other for other in range(run_state.rank_limit) if other != worker and not is_excluded(other, run_state)]
+    idle = [other for other in peers if _waits_for_more_training_batches(run_state.wait_state[other])]
+    highest_idle = max((clocks[other] for other in idle), default=0)
+    return max(clocks[worker], min((clocks[other] for other in peers if other not in idle), default=highest_idle))
+
+
+def _waits_for_more_training_batches(wait_state: int) -> bool:
+    is_at_end_of_shard = is_at_barrier(wait_state) and wait_state & (AWAITS_LEASES | AWAITS_RESHARD)
+    return bool(is_at_end_of_shard) and not wait_state & GOT_NO_BATCH
+
+
 def check_final_average_turn(worker: int, run_state: RunStateView) -> Waiting | None:
     """For ``--pace local``: returns None if ``worker``, which has no batches left, may start the final averaging of the
     workers' local updates; otherwise Waiting. Only one worker may start it: two workers would deadlock if each began

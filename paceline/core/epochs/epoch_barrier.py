@@ -81,13 +81,14 @@ class EpochBarrier:
                 return has_more
         while run_state.wait_state[rank]:
             run_state.wait_until(partial(poll, rank, run_state))
+            for dist_optimizer in self._components.dist_optimizers:  # before other waiters take this one for busy
+                dist_optimizer.synchronizer.catch_up_step_count()
             with self._context.lock:
                 decide()
                 has_more = poll(rank, run_state)
                 if not isinstance(has_more, Waiting):
                     run_state.participant_tracker.leave_barrier(rank)
         for dist_optimizer in self._components.dist_optimizers:
-            dist_optimizer.synchronizer.catch_up_step_count()
             _refresh_after_wait(dist_optimizer)
         return has_more is True
 

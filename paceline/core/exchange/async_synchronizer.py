@@ -25,7 +25,7 @@ from paceline.protocol.sync_steps import (
     Waiting,
     check_quorum,
     check_staleness,
-    is_excluded,
+    clock_after_wait,
 )
 from paceline.protocol.update_log import COPY, LOAD, SAVE, STEP, LogEntry
 
@@ -230,8 +230,7 @@ class AsyncSynchronizer(Synchronizer):
         clocks = self._memory.worker_clocks
         run_state = self._run_state
         with self._lock:
-            peer_clocks = [clocks[w] for w in range(len(clocks)) if w != self._rank and not is_excluded(w, run_state)]
-            clocks[self._rank] = max(clocks[self._rank], min(peer_clocks, default=0))
+            clocks[self._rank] = clock_after_wait(self._rank, clocks, run_state)
         run_state.notify(self._rank)
 
     def _append_entry(self, kind: int, members: tuple[int, ...], staleness: int = 0) -> LogEntry:

@@ -35,6 +35,7 @@ from paceline.protocol.sync_steps import (
     check_quorum,
     check_returned_batches,
     check_staleness,
+    clock_after_wait,
     find_barrier_blocker,
     find_contributors,
     is_barrier_open,
@@ -495,6 +496,20 @@ def test_staleness_bound_blocks_only_workers_too_far_ahead(clocks: list[int], st
         admitted = check_staleness(worker, staleness, clocks, where) is None
         assert admitted == (clock - min(clocks) <= staleness)
     assert check_staleness(clocks.index(min(clocks)), staleness, clocks, where) is None
+
+
+@pytest.mark.parametrize(
+    ("waiting", "expected"),
+    [
+        pytest.param("000", 1, id="the slowest of those that train"),
+        pytest.param("101", 4, id="another idle worker has not caught up yet"),
+        pytest.param("111", 4, id="all are idle"),
+    ],
+)
+def test_idle_worker_catches_up_with_workers_that_trained(waiting: str, expected: int) -> None:
+    where = ListRunState([0] * 3, [int(digit) * (1 + AWAITS_LEASES) for digit in waiting])
+    where.returned_batches[0] = 2
+    assert clock_after_wait(0, [0, 4, 1], where) == expected
 
 
 def at_end_of_shard(empty: bool) -> ListRunState:
