@@ -32,7 +32,7 @@ from paceline.protocol.hosts.link_session import (
     refusal_reason,
     validate_hello,
 )
-from paceline.system.tcp_options import allow_port_sharing, set_low_watermark
+from paceline.system.tcp_options import allow_port_sharing, count_received_bytes, set_low_watermark
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class _HalfOpenConnection:
     sock: socket.socket
     address: str
     deadline_s: float
-    received_bytes: int = 0
+    peeked_bytes: int = 0  # for systems whose kernel does not count what has arrived
     handshake_generator: Generator[int, None, Hello] = field(init=False)
 
 
@@ -195,11 +195,11 @@ class Listener:
 
     def _advance_handshake(self, pending: _HalfOpenConnection) -> None:
         try:
-            pending.received_bytes += _count_unread_bytes(pending.sock)  # a step reads them all, or is the last
-            if pending.received_bytes > MAX_HANDSHAKE_BYTES:
+            pending.peeked_bytes += _count_unread_bytes(pending.sock)  # a step reads them all, or is the last
+            awaited_events = next(pending.handshake_generator)
+            if max(pending.peeked_bytes, count_received_bytes(pending.sock)) > MAX_HANDSHAKE_BYTES:
                 limit = f"{MAX_HANDSHAKE_BYTES // 1024} KiB"
                 raise FrameError(f"the peer sent more than {limit} before the handshake was finished")
-            awaited_events = next(pending.handshake_generator)
         except StopIteration as done:
             self._unregister_half_open(pending)
             self._admit_peer(pending, done.value)
