@@ -28,7 +28,7 @@ def test_open_run_of_version_0_7_resumes_with_invited_machine(pace: str, release
         joined = join(guest, invitation)
         running.wait_for_output("epoch 3 done")
         first.paceline("stop").end()
-        assert "paceline 0.7.0" in running.end(succeeds=False)
+        assert "paceline 0.7 " in running.end(succeeds=False)
         joined.wait_for_output("this machine waits")
         joined.process.send_signal(signal.SIGINT)
         joined.end()
