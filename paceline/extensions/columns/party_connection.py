@@ -10,6 +10,8 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import count
 from typing import Any
 
 import msgspec
@@ -46,6 +48,8 @@ class PartyConnection:
         self._channel: PartyChannel | None = None
         self._stale_channels: list[PartyChannel] = []  # connections to crashed processes, for the main thread to close
         self._is_closed = False
+        self._connection_numbers = count(1)
+        self._newest_connection_number = 0  # among those whose handshake is over
         # Messages to resend if the party is lost: (message, tensors, is read-only). A read-only message is dropped once
         # it is answered; any other once its optimizer step is saved.
         self._messages_to_replay: list[tuple[TensorHeader, Sequence[Tensor], bool]] = []
@@ -210,11 +214,10 @@ class PartyConnection:
             channel.send(header, tensors)
 
     def _start_handshake_thread(self, channel: PartyChannel) -> None:
-        threading.Thread(
-            target=self._handshake_and_replay, args=(channel,), name=f"paceline {self.name}", daemon=True
-        ).start()
+        handshake = partial(self._handshake_and_replay, channel, next(self._connection_numbers))
+        threading.Thread(target=handshake, name=f"paceline {self.name}", daemon=True).start()
 
-    def _handshake_and_replay(self, channel: PartyChannel) -> None:
+    def _handshake_and_replay(self, channel: PartyChannel, connection_number: int) -> None:
         """Does the handshake with a newly connected party. Then resends all messages that the party has not yet
         handled, such as those that its crashed predecessor left unfinished."""
         try:
@@ -230,9 +233,11 @@ class PartyConnection:
             channel.close()
             return
         with self._condition:
-            if self._is_closed:
+            # The handshake of a crashed process can end after that of its replacement.
+            if self._is_closed or connection_number < self._newest_connection_number:
                 channel.close()
                 return
+            self._newest_connection_number = connection_number
             if self._channel is not None:
                 self._stale_channels.append(self._channel)
             has_reconnected = self.description is not None

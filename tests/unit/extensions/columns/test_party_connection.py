@@ -63,6 +63,18 @@ def test_connection_replaced_before_detected_loss_is_closed(address: Address) ->
     assert_closed_by_worker(second)
 
 
+def test_late_handshake_does_not_displace_newer_connection(address: Address) -> None:
+    connection = worker(address)
+    older = connect_party(address)
+    newer = finish_handshake(connect_party(address))
+    connection.wait_until_connected()
+    assert_closed_by_worker(finish_handshake(older))
+    connection.send_async(party_messages.LOOKUP_ROWS, party_messages.RowLookupRequest([]))
+    assert newer.receive()[0].command == party_messages.LOOKUP_ROWS
+    connection.close()
+    newer.close()
+
+
 def test_connection_completed_after_worker_exit_is_closed(address: Address) -> None:
     connection = worker(address)
     line = connect_party(address)
