@@ -52,7 +52,7 @@ def test_replicas_agree_in_mixed_run(system: str, command: str, tmp_path: Path) 
         running, invitation = open_run(first, command)
         joined = join(guest, invitation)
         warnings = [line for line in running.end().splitlines() if "warning" in line]
-        assert all("does not compress float64" in line for line in warnings)  # --auto chooses a codec
+        assert all("gradients of float64 parameters" in line for line in warnings)  # --auto chooses a codec
         joined.end()
         first_bits, guest_bits = read_final_bits(first)
         assert first_bits == guest_bits
