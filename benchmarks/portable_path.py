@@ -61,7 +61,9 @@ def main() -> None:
 
 
 def _steps_per_s(directory: str, width: int, seconds: float, switch: str) -> float:
-    command = [sys.executable, "-m", "paceline", "run", "--threads", "1", "train.py", str(width), str(seconds)]
+    # Only Linux would run the gradient check.
+    options = "--workers", "2", "--threads", "1", "--check-first-step", "off"
+    command = [sys.executable, "-m", "paceline", "run", *options, "train.py", str(width), str(seconds)]
     output = subprocess.check_output(command, cwd=directory, env=os.environ | {PORTABLE_ENV_VAR: switch}, text=True)
     return float(re.findall(r"steps/s (\S+)", output)[0])
 
