@@ -37,17 +37,16 @@ def list_stop_signals() -> list[signal.Signals]:
 def set_alarm(delay_s: float) -> bool:
     """Sends this process ALARM_SIGNAL after a delay, in place of any earlier alarm; never if the delay is 0. Returns
     True if an alarm was pending."""
-    if sys.platform == "win32":
-        was_pending = any(timer.is_alive() for timer in _alarm_timers)
-        while _alarm_timers:
-            _alarm_timers.pop().cancel()
-        if delay_s:
-            _alarm_timers.append(timer := threading.Timer(delay_s, signal.raise_signal, [ALARM_SIGNAL]))
-            timer.daemon = True
-            timer.start()
-        return was_pending
-    else:
+    if sys.platform != "win32" and hasattr(signal, "setitimer"):
         return signal.setitimer(signal.ITIMER_REAL, delay_s)[0] > 0
+    was_pending = any(timer.is_alive() for timer in _alarm_timers)
+    while _alarm_timers:
+        _alarm_timers.pop().cancel()
+    if delay_s:
+        _alarm_timers.append(timer := threading.Timer(delay_s, signal.raise_signal, [ALARM_SIGNAL]))
+        timer.daemon = True
+        timer.start()
+    return was_pending
 
 
 def block_signals(signums: Iterable[int]) -> set[int]:
