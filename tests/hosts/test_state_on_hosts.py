@@ -257,7 +257,7 @@ def test_returning_host_gets_weights_twice_and_optimizer_once(machines):
     assert machines.hosts[2].count_bytes() - before < 4.9 * MODEL_BYTES
     own_step, _ = machines.steps(2)[num_earlier]
     assert own_step > num_earlier + 1  # its optimizer is another worker's
-    machines.wait(lambda: "machines of 3 workers all-reduce" in machines.events(0), "the whole group")
+    machines.wait(lambda: "machines of 3 workers now all-reduce" in machines.events(0), "the whole group")
     last_step = machines.steps(0)[-1][1] + 40
     (machines.shared_directory / f"hold-{last_step}").touch()
     machines.wait(lambda: all(machines.steps(each)[-1][1] == last_step for each in range(3)), "equal run.step")
