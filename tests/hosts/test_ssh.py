@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import time
@@ -166,7 +167,8 @@ def test_no_process_remains_on_either_host(runner: Runner, hosts: tuple[Host, Ho
         hosts[1].cut()
         ended = running.end()
         assert ended.code == 5
-        assert f"worker 1 on {hosts[1].address} did not reconnect within 20 s" in ended.err
+        # The worker's proxy and the table of machines both give up after 20 s.
+        assert re.search(f"worker 1 on {hosts[1].address} (did not reconnect within 20 s|is lost)", ended.err)
         assert f"connect to host {hosts[1].address} port 22" in ended.err or "does not answer" in ended.err
         assert "--min-workers 1 trains on without it" in ended.err
     await_no_processes(hosts)
@@ -178,7 +180,9 @@ def test_run_names_directory_of_standby_with_copied_script(
     runner.write("forever.py", ENDLESS_TRAIN_SCRIPT)
     running = start(runner, hosts, ssh_path, "forever.py")
     running.wait_for_output("it trains")
-    running.wait_for_output(" attach /")
+    while " attach /" not in (shown := runner.paceline("runs", "show", "last").out):
+        pass
     running.signal(signal.SIGINT)
-    assert Path(running.end().out.partition("paceline attach ")[2].split()[0], "run.json").is_file()
+    running.end()
+    assert Path(shown.partition("paceline attach ")[2].split()[0], "run.json").is_file()
     await_no_processes(hosts)

@@ -17,7 +17,7 @@ from paceline.network.job_key import KEY_ENV_VAR, KEY_FILE_ENV_VAR
 from paceline.protocol.hosts.member_table import FIRST_HOST
 from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_starter import AgentStarter
-from paceline.starters.agent.cluster_monitor import ClusterMonitor
+from paceline.starters.agent.cluster_monitor import NO_ANSWER_REASON, ClusterMonitor
 from paceline.starters.run_supervisor import Supervisor
 from paceline.starters.run_tuner import RestartWith
 
@@ -95,7 +95,9 @@ class AgentCoordinator:
             what = f"this machine shuts down, and {view.table[successor].name} continues the run"
             return HostError(what, fix="to join it again later: paceline attach")
         if isinstance(error, NotBack):
-            error.why = self.cluster.restart_failure_reason or error.why
+            # The latest reason may be about another worker, such as one that this failure has ended.
+            is_lost = any(member.is_lost and f" on {member.name} " in error.what for member in view.table.members)
+            error.why = NO_ANSWER_REASON if is_lost else self.cluster.restart_failure_reason or error.why
             error.fix = "check that machine; --reconnect-timeout S waits longer for it"
             job = decode_job(self.config.encoded_job)
             if view.table.min_workers > 1 and not job.is_ddp_script and job.stages == 1:

@@ -25,6 +25,7 @@ from paceline.starters.agent.agent_messages import (
 from paceline.starters.launcher_client import LauncherClient
 from paceline.system.processes import signal_own_process
 
+NO_ANSWER_REASON = "its machine does not answer"
 _POLL_INTERVAL_S = 0.02
 
 
@@ -168,7 +169,7 @@ class ClusterMonitor:
                 )
             launcher.notify_user(f"{member.name} has connected{outlook}")
         elif member.is_lost and not (before and before.is_lost):
-            self.restart_failure_reason = "its machine does not answer"
+            self.restart_failure_reason = NO_ANSWER_REASON
 
 
 def _agent_ended_error() -> HostError:
