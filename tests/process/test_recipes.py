@@ -76,6 +76,7 @@ def save_tiny_language_model(directory: Path) -> None:
 
 
 @needs("peft")
+@pytest.mark.filterwarnings("ignore:Importing .* torchao:DeprecationWarning")  # torchao 0.15 warns of its own imports
 @pytest.mark.parametrize(
     "flag",
     [
