@@ -33,6 +33,7 @@ OTHER_RUN = b"?"
 _RANDOM_NUMBERS = range(2**17, 2**31)
 JOIN_LISTENER = 2**16  # of ``paceline join``, which needs no run ID, since a resume changes that
 _ENV_VAR = "_PACELINE_SHARED_PORT"
+_SOCKET_NAME_PREFIX = "paceline-port-"
 _PREDECESSOR_TIMEOUT_S = 5.0
 _RETRY_INTERVAL_S = 0.05
 
@@ -57,7 +58,7 @@ class SharedPort:
         return (self.address, self.port) if host == self.forwarded else split_host_and_port(host, self.port)
 
     def socket_name(self, listener: int | str) -> str:
-        return f"paceline-port-{self.run_id}-{listener}"
+        return f"{_SOCKET_NAME_PREFIX}{self.run_id}-{listener}"
 
     def listen(self, number: int = 0) -> tuple[socket.socket, int]:
         """Listens as listener ``number`` (0: a random number). Returns a socket for ``accept_connection``, and the
@@ -124,6 +125,14 @@ def open_connection(address: tuple[str, int], timeout_s: float) -> socket.socket
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"another {owner} has this port")
         opened.pop_all()
         return sock
+
+
+def open_inherited_listener(fd: int) -> socket.socket:
+    """Returns a socket for ``accept_connection``, whether or not it listens behind the shared port."""
+    sock = socket.socket(fileno=fd)
+    if isinstance(name := sock.getsockname(), bytes) and name.startswith(f"\0{_SOCKET_NAME_PREFIX}".encode()):
+        return LocalListener(name[1:].decode(), sock.detach())
+    return sock
 
 
 def accept_connection(listening_socket: socket.socket) -> socket.socket:

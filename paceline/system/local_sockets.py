@@ -47,13 +47,15 @@ _STALE_AGE_S = 24 * 3600
 
 class LocalListener(socket.socket):
     """Listens under a name, or on Linux at the socket file that a Path names. The errno of a name in use is
-    EADDRINUSE."""
+    EADDRINUSE. ``fileno``: on Linux, the descriptor of a listener with that name that this process has inherited."""
 
-    def __init__(self, name: str | Path) -> None:
-        super().__init__(_FAMILY)
+    def __init__(self, name: str | Path, fileno: int | None = None) -> None:
+        super().__init__(_FAMILY, fileno=fileno)
         self._name = name
         self._token = secrets.token_bytes(32)
         self._resources = ExitStack()
+        if fileno is not None:
+            return
         try:
             self._bind_name()
         except OSError:

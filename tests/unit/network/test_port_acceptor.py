@@ -55,6 +55,16 @@ def test_listener_gets_client_socket_which_outlives_acceptor() -> None:
         assert server.recv(9) == b"x"
 
 
+def test_inherited_listener_gets_client_socket(shared: SharedPort) -> None:
+    listening, number = shared.listen()
+    with (
+        shared_port.open_inherited_listener(listening.detach()) as inherited,
+        open_connection((HOST, number), WAIT_S) as client,
+        accept_connection(inherited) as server,
+    ):
+        assert server.getpeername() == client.getsockname()
+
+
 def test_acceptor_does_not_forward_to_tcp_ports(shared: SharedPort) -> None:
     with socket.create_server((HOST, 0)) as other, pytest.raises(ConnectionRefusedError, match="does not listen"):
         open_connection(other.getsockname(), WAIT_S)

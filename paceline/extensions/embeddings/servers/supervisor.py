@@ -30,7 +30,7 @@ from paceline.core.process.worker_signals import JOB_SIGNALS
 from paceline.extensions.embeddings.servers import server_sockets
 from paceline.extensions.embeddings.servers.embedding_messages import ServerFiles
 from paceline.extensions.embeddings.servers.memory_files import MemoryFileHolder
-from paceline.network.shared_port import accept_connection
+from paceline.network.shared_port import accept_connection, open_inherited_listener
 from paceline.protocol.coordinator import describe_exit_status
 from paceline.system.file_locks import lock_file
 from paceline.system.prctl import die_with_parent, set_process_name
@@ -77,9 +77,9 @@ def main() -> NoReturn:
 class ServerSupervisor:
     def __init__(self, config: SupervisorConfig) -> None:
         self._config = config
-        self._supervisor_listeners = [socket.socket(fileno=fd) for fd in config.supervisor_fds]
+        self._supervisor_listeners = [open_inherited_listener(fd) for fd in config.supervisor_fds]
         self._server_listeners = {
-            server_id: [socket.socket(fileno=fd) for fd in fds] for server_id, fds in config.server_fds.items()
+            server_id: [open_inherited_listener(fd) for fd in fds] for server_id, fds in config.server_fds.items()
         }
         # Process ID -> the server's number, and when it was forked.
         self._servers_by_pid = dict[int, tuple[int, float]]()
