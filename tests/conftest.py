@@ -80,7 +80,7 @@ def pytest_collection() -> Iterator[None]:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """`make portable` runs the processes that tests start on a stand-in for macOS. pytest's own keep all of Linux."""
+    """`make portable` runs the processes that tests start on a stand-in for macOS. pytest itself is unaffected."""
     if os.environ.get(PORTABLE_ENV_VAR):
         os.environ["PYTHONPATH"] += f"{os.pathsep}{ROOT / 'tests/support/systems/like_macos'}"
         os.environ["TEST_LOADERS_FORK"] = "1"  # the scripts of these tests lack the guard of the main module

@@ -347,7 +347,7 @@ def _make_listen_error(error: OSError, host: str, port: int) -> HostError:
 
 
 def _count_unread_bytes(sock: socket.socket) -> int:
-    """Counts below TLS, since OpenSSL does not tell how much it has read."""
+    """Peeks at the raw TCP socket, since OpenSSL does not report how many bytes it has read."""
     try:
         return len(socket.socket.recv(sock, MAX_HANDSHAKE_BYTES + 1, socket.MSG_PEEK))
     except OSError:  # nothing has arrived, or the next read reports the error

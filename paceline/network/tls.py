@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from paceline.errors import HostError
 from paceline.network.job_key import JobKey
-from paceline.system.nameless_files import private_path_with
+from paceline.system.nameless_files import private_temporary_file
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -134,7 +134,7 @@ def _make_ssl_context(protocol: int, trusted: bytes, pem: bytes) -> ssl.SSLConte
         # Send no session tickets: paceline resumes no TLS session, and a client that only writes would not read them.
         context.num_tickets = 0
     context.load_verify_locations(cadata=trusted)
-    with private_path_with(pem) as path:  # ``ssl`` reads a private key only from a file
+    with private_temporary_file(pem) as path:  # ``ssl`` reads a private key only from a file
         context.load_cert_chain(path)
     return context
 

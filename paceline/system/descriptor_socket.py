@@ -13,7 +13,7 @@ from paceline.system.operating_system import IS_LINUX
 from paceline.system.system_calls import wait_readable
 
 if sys.platform == "win32":
-    from paceline.system.windows_processes import give_file, take_file
+    from paceline.system.windows_processes import duplicate_handle_into, fd_from_handle
 
 _RECV_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 17  # of one message
@@ -45,7 +45,7 @@ class DescriptorSocket:
         """Only one thread may send at a time. Raises OSError: a ConnectionError if the peer is gone."""
         if sys.platform == "win32":
             try:
-                handles = array.array("Q", (give_file(fd, self._peer_pid) for fd in descriptors))
+                handles = array.array("Q", (duplicate_handle_into(fd, self._peer_pid) for fd in descriptors))
             except OSError as error:
                 raise BrokenPipeError(error.strerror) from None
             self.sock.sendall(_ENVELOPE.pack(len(data), len(handles)) + handles.tobytes() + data)
@@ -92,7 +92,7 @@ class DescriptorSocket:
                 start = _ENVELOPE.size + 8 * count
                 if len(self._envelopes) < start + size_bytes:
                     break
-                descriptors += map(take_file, array.array("Q", self._envelopes[_ENVELOPE.size : start]))
+                descriptors += map(fd_from_handle, array.array("Q", self._envelopes[_ENVELOPE.size : start]))
                 data += self._envelopes[start : start + size_bytes]
                 del self._envelopes[: start + size_bytes]
             return data, descriptors

@@ -113,7 +113,7 @@ class LocalListener(socket.socket):
             return sock
 
     def accept_passed_socket(self) -> socket.socket:
-        """Returns the blocking socket of the next ``pass_socket``."""
+        """Receives a socket that another process has sent with ``pass_socket``, and makes it blocking."""
         with self.accept_own_user() as sock:
             sock.settimeout(_HANDOFF_TIMEOUT_S)
             if sys.platform == "win32":

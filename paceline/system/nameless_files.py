@@ -35,7 +35,7 @@ def link_nameless_file(fd: int, path: Path) -> None:
 
 
 @contextmanager
-def private_path_with(content: bytes) -> Iterator[str]:
+def private_temporary_file(content: bytes) -> Iterator[str]:
     """Yields the path of a file that only this user can read, for the length of the block. On Linux it is in memory."""
     if IS_LINUX:
         with open(memfd_create("paceline-secret"), "wb", buffering=0) as memory:
@@ -50,7 +50,7 @@ def private_path_with(content: bytes) -> Iterator[str]:
 
 
 def map_removable_file(fd: int, size_bytes: int = 0) -> memoryview:
-    """Maps a file read-only, such that it can still be removed or replaced. On Windows, that needs a nameless copy.
+    """Maps a file read-only. Windows cannot delete or replace a mapped file, so there it maps a temporary copy.
     ``size_bytes``: 0 for the whole file. Raises OSError, and ValueError if the file is too short."""
     if CAN_REMOVE_OPEN_FILES:
         return memoryview(mmap.mmap(fd, size_bytes, access=mmap.ACCESS_READ))

@@ -76,7 +76,7 @@ class SpawnedProcess:
             else:
                 inherited: list[Any] = options["pass_fds"]
         header = json.dumps(inherited).encode() + b"\n"
-        threading.Thread(target=self._feed_and_clean_up, args=(header + data,), daemon=True).start()
+        threading.Thread(target=self._write_stdin_and_reap, args=(header + data,), daemon=True).start()
 
     def terminate(self) -> None:
         with suppress(OSError):  # the process has ended
@@ -94,7 +94,7 @@ class SpawnedProcess:
         code = self._process.wait(timeout)
         return KILLED_EXIT_CODE if code == WINDOWS_KILLED_EXIT_CODE else code
 
-    def _feed_and_clean_up(self, data: bytes) -> None:
+    def _write_stdin_and_reap(self, data: bytes) -> None:
         assert self._process.stdin is not None
         with suppress(OSError), self._process.stdin as pipe:
             pipe.write(data)

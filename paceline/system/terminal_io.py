@@ -40,7 +40,7 @@ def wait_for_input(fd: int, timeout_s: float | None) -> bool:
 
 
 def read_hidden(terminal: int, max_bytes: int) -> bytes:
-    """Reads the keys that were typed within ``hide_input``. Call ``wait_for_input`` first."""
+    """Reads pending keystrokes. Call it inside a ``with hide_input`` block, after ``wait_for_input``."""
     if sys.platform == "win32":
         return msvcrt.getwch().encode(errors="ignore") or b" "
     else:
@@ -100,7 +100,7 @@ def is_background_job(terminal: IO[str]) -> bool:
         return False
 
 
-def is_reader_gone(output: IO[str]) -> bool:
+def is_broken_pipe(output: IO[str]) -> bool:
     """True if the output goes to a pipe that nobody reads any more. Only Linux tells, and only SSH needs it."""
     if not IS_LINUX:
         return False

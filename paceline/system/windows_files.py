@@ -20,7 +20,7 @@ import msvcrt
 from paceline.system.windows_api import declare
 from paceline.system.windows_security import private_attributes
 
-# rights, sharing modes, dispositions and flags of CreateFileW
+# Values for the arguments of the Windows API's CreateFileW.
 _APPEND_ONLY = 0x120114  # FILE_GENERIC_WRITE without FILE_WRITE_DATA, so the kernel writes at the end
 _SHARE_READ_AND_WRITE = 3
 _DISPOSITION_BY_FLAGS = {

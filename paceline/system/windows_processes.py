@@ -66,8 +66,8 @@ class NamedMutex:
         _release_mutex(self._handle)
 
 
-def give_file(fd: int, pid: int) -> int:
-    """Copies an open file into another process, which passes the result to ``take_file``. Raises OSError."""
+def duplicate_handle_into(fd: int, pid: int) -> int:
+    """Returns a handle of the file that is valid in process ``pid``, for ``fd_from_handle``. Raises OSError."""
     target = _winapi.OpenProcess(_winapi.PROCESS_DUP_HANDLE, False, pid)
     try:
         handle = msvcrt.get_osfhandle(fd)
@@ -77,5 +77,5 @@ def give_file(fd: int, pid: int) -> int:
         _winapi.CloseHandle(target)
 
 
-def take_file(handle: int) -> int:
+def fd_from_handle(handle: int) -> int:
     return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)

@@ -16,7 +16,7 @@ from paceline.system.descriptor_socket import DescriptorSocket, socket_pair
 from paceline.system.file_clock import change_time_ns, has_mtime, read_file_clock_ns
 from paceline.system.file_mutex import open_file_mutex
 from paceline.system.local_sockets import LocalListener, connect_locally, pass_socket
-from paceline.system.nameless_files import map_removable_file, private_path_with
+from paceline.system.nameless_files import map_removable_file, private_temporary_file
 from paceline.system.peer_memory import map_process_fd, offer_memory
 from paceline.system.processes import KILLED_EXIT_CODE, ProcessHandle, kill_process
 from paceline.system.signals import ALARM_SIGNAL, handle_signals, set_alarm
@@ -104,7 +104,7 @@ def test_mapped_file_can_be_removed(tmp_path: Path) -> None:
 
 
 def test_secret_is_private_and_gone_afterwards() -> None:
-    with private_path_with(b"key") as path, open(path, "rb") as file:
+    with private_temporary_file(b"key") as path, open(path, "rb") as file:
         assert (file.read(), find_exposure(file.fileno(), path)) == (b"key", None)
     assert not os.path.exists(path)
 

@@ -153,7 +153,7 @@ def read_checkpoint(
 @contextlib.contextmanager
 def _open_checkpoint(path: Path) -> Iterator[tuple[OpenDirectory, Manifest]]:
     """Yields a checkpoint's directory, and its manifest. Raises InvalidFileError."""
-    with _explain_errors(path.name or str(path)), contextlib.closing(OpenDirectory(path)) as directory:
+    with _as_invalid_file_error(path.name or str(path)), contextlib.closing(OpenDirectory(path)) as directory:
         with _open_regular_file(directory, MANIFEST_FILE) as (descriptor, size_bytes):
             if size_bytes > _MAX_MANIFEST_BYTES:
                 raise InvalidFileError(f"{MANIFEST_FILE} has {size_bytes} bytes")
@@ -198,7 +198,7 @@ def unusable_checkpoint_error(path: Path, reason: InvalidFileError, fix: str) ->
 @contextlib.contextmanager
 def _open_regular_file(directory: OpenDirectory, name: str) -> Iterator[tuple[int, int]]:
     """Yields a file's descriptor and size. Raises InvalidFileError for anything else, such as a link or a pipe."""
-    with _explain_errors(name):
+    with _as_invalid_file_error(name):
         descriptor = directory.open_file(name)
         try:
             status = os.fstat(descriptor)
@@ -210,7 +210,7 @@ def _open_regular_file(directory: OpenDirectory, name: str) -> Iterator[tuple[in
 
 
 @contextlib.contextmanager
-def _explain_errors(name: str) -> Iterator[None]:
+def _as_invalid_file_error(name: str) -> Iterator[None]:
     try:
         yield
     except NotADirectoryError:

@@ -58,7 +58,7 @@ from paceline.starters.agent.replica_follower import ReplicaFollower, ReplicaSou
 from paceline.starters.agent.session_files import record_takeover
 from paceline.starters.agent.worker_notices import HostLost, ShutdownStarted
 from paceline.system.signals import HANGUP_SIGNALS
-from paceline.system.terminal_io import is_reader_gone
+from paceline.system.terminal_io import is_broken_pipe
 
 _TICK_INTERVAL_S = 1.0
 _HANDOVER_POLL_INTERVAL_S = 0.02
@@ -134,7 +134,7 @@ class Agent:
     def _tick(self) -> None:
         election = self._election
         self._control_socket.serve_pending_requests(self._record_stop_request)
-        if not election.has_seen_leader and is_reader_gone(sys.stdout):
+        if not election.has_seen_leader and is_broken_pipe(sys.stdout):
             election.shut_down()  # the run has ended before this agent started, and the next run needs the port
         self._follow_address_change()
         election.is_checkpoint_unlocked = not is_locked(self._config.run_directory)

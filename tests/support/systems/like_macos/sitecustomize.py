@@ -28,7 +28,7 @@ MISSING = {
 
 
 def is_called_by_paceline():
-    """The tests' own code and other libraries keep all of Linux. psutil has code of its own for macOS."""
+    """Only paceline's calls are restricted. Those through psutil are not, since psutil supports macOS itself."""
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(2))]
     if any(frame.f_code.co_name == "_inherited_state" for frame in frames):
         return False  # the tests' fork server, through paceline's patch of ``open``
