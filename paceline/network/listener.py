@@ -32,7 +32,8 @@ from paceline.protocol.hosts.link_session import (
     refusal_reason,
     validate_hello,
 )
-from paceline.system.tcp_options import allow_port_sharing, count_received_bytes, set_low_watermark
+from paceline.system.tcp_options import allow_port_sharing, set_low_watermark
+from paceline.system.tcp_received_bytes import count_received_bytes
 
 logger = logging.getLogger(__name__)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import struct
 import sys
 from contextlib import suppress
 
@@ -12,8 +11,6 @@ from paceline.system.operating_system import IS_LINUX
 if IS_LINUX:
     import fcntl
     import termios
-
-_TCP_INFO_RECEIVED = struct.Struct("=128xQ")  # linux/tcp.h: tcpi_bytes_received
 
 
 def set_ack_timeout(sock: socket.socket, timeout_s: float) -> None:
@@ -32,15 +29,6 @@ def allow_port_sharing(sock: socket.socket) -> None:
     """Lets this user's other processes bind the socket's port too."""
     if sys.platform != "win32":
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-
-
-def count_received_bytes(sock: socket.socket) -> int:
-    """Returns how many bytes the peer has sent so far; 0 if the kernel does not report this."""
-    if IS_LINUX:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RECEIVED.size)
-        if len(info) == _TCP_INFO_RECEIVED.size:
-            return int(_TCP_INFO_RECEIVED.unpack(info)[0])
-    return 0
 
 
 def has_send_room(sock: socket.socket, size_bytes: int) -> bool:

@@ -13,7 +13,7 @@ assert sys.platform == "win32"
 
 def declare(name: str, *arguments: Any, result: Any = ctypes.c_int, library: str = "kernel32") -> Callable[..., Any]:
     """Returns a function that raises OSError if its result is 0 or INVALID_HANDLE_VALUE."""
-    function = _load_library(library)[name]
+    function = load_library(library)[name]
     function.argtypes = arguments
     function.restype = result
 
@@ -27,5 +27,5 @@ def declare(name: str, *arguments: Any, result: Any = ctypes.c_int, library: str
 
 
 @cache
-def _load_library(name: str) -> ctypes.WinDLL:
+def load_library(name: str) -> ctypes.WinDLL:
     return ctypes.WinDLL(name, use_last_error=True)

@@ -1,5 +1,6 @@
 """The primitives of system/ keep their promises on the system that runs this file. It needs no conftest.py."""
 
+import ctypes
 import errno
 import os
 import signal
@@ -17,13 +18,17 @@ from paceline.system.file_clock import change_time_ns, has_mtime, read_file_cloc
 from paceline.system.file_mutex import open_file_mutex
 from paceline.system.local_sockets import LocalListener, connect_locally, pass_socket
 from paceline.system.nameless_files import map_removable_file, private_temporary_file
+from paceline.system.operating_system import IS_LINUX
 from paceline.system.peer_memory import map_process_fd, offer_memory
 from paceline.system.processes import KILLED_EXIT_CODE, ProcessHandle, kill_process
 from paceline.system.signals import ALARM_SIGNAL, handle_signals, set_alarm
 from paceline.system.spawned_process import SpawnedProcess
+from paceline.system.tcp_received_bytes import count_received_bytes
 from paceline.system.users import find_exposure
 
 TIMEOUT_S = 60.0
+IS_WINE = sys.platform == "win32" and hasattr(ctypes.CDLL("ntdll"), "wine_get_version")
+LACKS_TCP_COUNTERS = IS_WINE or (sys.platform == "linux" and not IS_LINUX)
 CHILD = """
 import os, signal, socket, subprocess, sys, time
 from paceline.system.descriptor_socket import DescriptorSocket
@@ -182,6 +187,14 @@ def test_passed_socket_stays_connected() -> None:
             passed.close()
             peer.sendall(b"hello")
             assert received.recv(5) == b"hello"
+
+
+def test_kernel_counts_received_bytes_after_they_are_read() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as peer:
+        peer.sendall(bytes(1000))
+        with listener.accept()[0] as sock, sock.makefile("rb") as stream:
+            stream.read(1000)
+            assert count_received_bytes(sock) == (0 if LACKS_TCP_COUNTERS else 1000)
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="only Windows listens at a port")
