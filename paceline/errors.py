@@ -159,7 +159,7 @@ class WorkersLost(PacelineError):
 
 
 class NotBack(WorkersLost):
-    pass
+    rank: int | None = None  # of the lost worker
 
 
 class ServerLost(WorkersLost):

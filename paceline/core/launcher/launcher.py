@@ -150,7 +150,7 @@ class Launcher:
         except errors.HostError as error:
             self._reporter.warn(errors.format_warning(error.what, why=error.why))
 
-    def run(self) -> messages.ProcessFailed | None:
+    def run(self) -> ProcessFailure | None:
         """Blocks until all processes have ended. Returns the run's failure, or None if the run has succeeded. Raises
         HostError if the launcher itself has failed."""
         try:
@@ -167,7 +167,7 @@ class Launcher:
             if failure is None:
                 self._warn_of_unsaved_embeddings()
             self._reporter.report_run_end(self._coordinator.stop_reason, failure, self._run_state.trained_samples)
-            return failure[2] if failure is not None else None
+            return failure
         except Exception as error:
             raise self._reporter.record_launcher_crash(error) from error
         finally:

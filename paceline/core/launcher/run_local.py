@@ -34,7 +34,7 @@ from paceline.core.launcher.job_control import forward_ctrl_z
 from paceline.core.launcher.launcher import Launcher
 from paceline.core.launcher.merge_traces import merge_traces
 from paceline.core.launcher.recorder import create_run_directory
-from paceline.core.launcher.reporter import RecordQueue, RunReporter
+from paceline.core.launcher.reporter import ProcessFailure, RecordQueue, RunReporter
 from paceline.core.launcher.run_files import replace_or_overwrite, write_errors_as_host_error
 from paceline.core.launcher.run_processes import ProcessChannel
 from paceline.core.launcher.spare_forkserver import take_spare_forkserver
@@ -165,7 +165,8 @@ def run_local(
     if job.profile:
         merge_traces(directory)
     if failure is not None:
-        raise _failure_to_error(failure, interrupts.first_stop_signal_name)
+        _, rank, report = failure
+        raise _failure_to_error(report, rank, interrupts.first_stop_signal_name)
     if job.leave is not None and _mtime_ns(job.leave) == initial_mtime_ns:
         raise errors.HostError(
             f"no worker has written the trained weights to {job.leave}",
@@ -187,7 +188,7 @@ def _mtime_ns(path: str | None) -> int | None:
 
 def _run_launcher_thread(
     launcher: Launcher, records: RecordQueue, watch: Callable[[events.Record], None]
-) -> messages.ProcessFailed | None:
+) -> ProcessFailure | None:
     """Runs the launcher in a new thread. Meanwhile calls ``watch`` with each progress record in this thread."""
     with ThreadPoolExecutor(1, "paceline launcher") as executor:
         future = executor.submit(launcher.run)
@@ -261,7 +262,7 @@ def _wait_or_kill(forkserver: ChildProcess) -> None:
         forkserver.wait()
 
 
-def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str) -> errors.PacelineError:
+def _failure_to_error(failure: messages.ProcessFailed, rank: int, stopped_by: str) -> errors.PacelineError:
     if failure.error_class == "Interrupted" and stopped_by:
         failure = msgspec.structs.replace(failure, what=f"stopped by {stopped_by}")
     error = failure.as_error(errors.PacelineError)
@@ -273,4 +274,6 @@ def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str) -> error
         error.exit_code = failure.exit_code or error.exit_code
     elif isinstance(error, errors.WorkersLost | errors.Interrupted):
         error.stopped_by = stopped_by
+    if isinstance(error, errors.NotBack):
+        error.rank = rank
     return error

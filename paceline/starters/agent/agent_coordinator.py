@@ -96,7 +96,7 @@ class AgentCoordinator:
             return HostError(what, fix="to join it again later: paceline attach")
         if isinstance(error, NotBack):
             # The latest reason may be about another worker, such as one that this failure has ended.
-            is_lost = any(member.is_lost and f" on {member.name} " in error.what for member in view.table.members)
+            is_lost = any(member.is_lost and error.rank in member.ranks for member in view.table.members)
             error.why = NO_ANSWER_REASON if is_lost else self.cluster.restart_failure_reason or error.why
             error.fix = "check that machine; --reconnect-timeout S waits longer for it"
             job = decode_job(self.config.encoded_job)
