@@ -27,7 +27,10 @@ pytestmark = [
 ]
 SECOND, THIRD = "10.77.0.2", "10.77.0.3"
 # Each process that runs the script leaves a file on its machine.
-MARKING_SCRIPT = SCRIPT.replace("torch.manual_seed(1)", "open('has-run', 'w').close()\ntorch.manual_seed(1)")
+# Leaves an empty directory, since a file would be copied to the first machine.
+MARKING_SCRIPT = SCRIPT.replace(
+    "torch.manual_seed(1)", "__import__('os').makedirs('has-run', exist_ok=True)\ntorch.manual_seed(1)"
+)
 # Worker 0 waits after step 12 until it can read the file ``gone``.
 WAITING_SCRIPT = MARKING_SCRIPT.replace(
     "        schedule.step()",
