@@ -75,10 +75,16 @@ class Host:
     address: str
     interface: str
     cgroup_prefix: tuple[str, ...] = ()  # before a command, to have it run in this host's cgroup
+    hidden_directory: str = ""  # is empty for every command on this host
 
     @property
     def exec_prefix(self) -> tuple[str, ...]:
         """Before a command, to have it run on this host."""
+        hide = ("sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', self.hidden_directory)
+        return (*self._namespace_prefix, *(hide if self.hidden_directory else ()))
+
+    @property
+    def _namespace_prefix(self) -> tuple[str, ...]:
         if self.cgroup_prefix:  # ``ip netns exec`` mounts a new /sys, in which a process cannot read its limits
             return (*self.cgroup_prefix, "nsenter", f"--net=/run/netns/{self.namespace}", "unshare", "--mount")
         return ("ip", "netns", "exec", self.namespace)
