@@ -147,14 +147,16 @@ def test_machines_allreduce_in_every_step_while_one_replaces_another(start: Star
     machines.await_steps(2)
     assert scale(machines, f"localhost,{THIRD}").code == 0
     running.wait_for_output(f"{SECOND} has left the run")
+    machines.await_steps(0, 2, count=3)
+    # Checked before the shards end: if one is a batch shorter, the step after that batch uses the star.
+    for machine, sizes in ((0, [2, 3, 2]), (2, [3, 2])):
+        assert [size for size, _ in groupby(size for _, size in machines.steps(machine))] == sizes
     (shared / "hurry").touch()
     ended = running.end()
     assert (ended.code, "differ" in ended.out + ended.err) == (0, False), ended.out + ended.err
     samples = [int(word) for path in shared.glob("samples-*") for word in path.read_text().split()]
     assert sorted(samples) == [*range(4000)]
     assert (shared / "result-0").read_text() == (shared / "result-2").read_text()
-    for machine, sizes in ((0, [2, 3, 2]), (2, [3, 2])):
-        assert [size for size, _ in groupby(size for _, size in machines.steps(machine))] == sizes
 
 
 @pytest.mark.parametrize("options", [PORT, ()], ids=["while_training", "after_restart"])
