@@ -115,6 +115,16 @@ def only_latest_copy_is_resumed(kind: Kind) -> None:
         assert (world.leaders, world.takeovers) == ([2], 1)  # it has stayed the standby, so 1 has an older copy
 
 
+def standby_wins_over_former_standby_with_equal_copy(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.cut(0, 1)):
+        world.cuts.clear()
+        world.run(HOST_TIMEOUT_TICKS)
+        world.lose(0)
+        world.agents[1].checkpoint_samples = world.agents[2].checkpoint_samples
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        assert (world.leaders, world.takeovers) == ([2], 1)
+
+
 def partition_with_more_samples_wins(kind: Kind) -> None:
     for machine, winner in ((0, 1), (1, 0)):
         for world in at_every_heartbeat(kind, lambda world, machine=machine: world.cut(machine)):  # type: ignore[misc]
@@ -202,6 +212,7 @@ CLAIMS = [
     short_outages_of_busy_host_do_not_add_up,
     single_cut_link_keeps_coordinator,
     only_latest_copy_is_resumed,
+    standby_wins_over_former_standby_with_equal_copy,
     rebooted_host_rejoins,
     partition_below_min_workers_waits,
     partition_with_more_samples_wins,
@@ -217,7 +228,16 @@ MUTANTS = {
         random_faults_keep_invariants,
     ),
     "asks nobody": ("if heartbeat.has_leader and (", "if False and (", single_cut_link_keeps_coordinator),
-    "ignores newer copies": ("not heartbeat.has_leader and (", "False and (", only_latest_copy_is_resumed),
+    "ignores newer copies": (
+        "not heartbeat.has_leader and _takeover",
+        "False and _takeover",
+        only_latest_copy_is_resumed,
+    ),
+    "ignores the standby": (
+        "heartbeat.is_standby, -host",
+        "False, -host",
+        standby_wins_over_former_standby_with_equal_copy,
+    ),
     "needs no copy": ("local_samples != NO_CHECKPOINT and ", "", agent_without_copy_eventually_exits),
     "the newer term wins": ("return heartbeat.trained_samples, -", "return 0, ", partition_with_more_samples_wins),
     "the winner keeps its term": (

@@ -7,7 +7,8 @@ in office. Time is counted in ticks, so a machine that sleeps sees no time pass.
 1. An agent's term never decreases. The agent obeys only the coordinator of its term.
 2. An agent keeps its leader while the leader's heartbeats arrive. So a former leader that reconnects cannot win the
    agent back.
-3. An agent takes over only if no reachable agent still hears from the leader or has a newer checkpoint.
+3. An agent takes over only if no reachable agent still hears from the leader or has a newer checkpoint. Of agents
+   with equal checkpoints, the standby takes over.
 4. If two leaders reach each other, the one with fewer trained samples steps down. They never both step down.
 5. If a coordinator ends while its machine runs, the run ends: no agent takes over. A machine that shuts down is lost.
 6. A machine counts as lost at once if its agent announces that it is leaving, after a short timeout if its kernel does
@@ -62,6 +63,7 @@ class ElectionHeartbeat(msgspec.Struct, frozen=True, array_like=True):
     stop_requested: bool  # True once the user has asked to stop the run
     has_ended: bool  # True once the sender's coordinator has ended the run
     is_leaving: bool = False  # True in the last heartbeat of an agent that exits while the run continues
+    is_standby: bool = False
 
 
 class LeaderElection:
@@ -88,6 +90,7 @@ class LeaderElection:
         self.checkpoint_samples = 0 if is_leader else NO_CHECKPOINT
         # False while another coordinator has locked this machine's checkpoint; the caller sets it.
         self.is_checkpoint_unlocked = True
+        self.is_standby = False  # the caller sets it
         self.stop_requested = False
         self._has_run_ended = False
         self._has_given_up = False
@@ -111,6 +114,7 @@ class LeaderElection:
             self.stop_requested,
             self._has_run_ended,
             self._has_given_up and not self._has_run_ended,
+            self.is_standby,
         )
 
     @property
@@ -285,15 +289,13 @@ class LeaderElection:
 
     def _should_take_over(self) -> bool:
         local_samples = self._takeover_checkpoint_samples
+        local_priority = _takeover_priority(self._local_host_index, self.outgoing_heartbeat)
         for peer, heartbeat in self._last_heartbeat_by_host.items():
             if heartbeat.has_leader and (
                 self._has_same_coordinator(heartbeat) or heartbeat.trained_samples >= local_samples
             ):
                 return False
-            if not heartbeat.has_leader and (heartbeat.checkpoint_samples, -peer) > (
-                local_samples,
-                -self._local_host_index,
-            ):
+            if not heartbeat.has_leader and _takeover_priority(peer, heartbeat) > local_priority:
                 return False
         return local_samples != NO_CHECKPOINT and sum(
             self._workers_per_host.get(host, 0) for host in self.hosts_usable_after_takeover
@@ -314,6 +316,11 @@ class LeaderElection:
 
     def _has_same_coordinator(self, heartbeat: ElectionHeartbeat) -> bool:
         return heartbeat.term.coordinator_id == self.term.coordinator_id
+
+
+def _takeover_priority(host: int, heartbeat: ElectionHeartbeat) -> tuple[int, bool, int]:
+    """A former standby may have the same checkpoint, but it lacks the steps since, and others may not reach it."""
+    return heartbeat.checkpoint_samples, heartbeat.is_standby, -host
 
 
 def _leader_priority(heartbeat: ElectionHeartbeat) -> tuple[int, int, int]:
