@@ -109,7 +109,7 @@ def test_machine_that_has_joined_again_fetches_files_at_end(machines: Machines) 
     assert (attached.end().code, (machines.disks[0] / "model.pt").exists()) == (0, True)
 
 
-def test_printed_command_works_for_user_who_has_only_the_copy(
+def test_logged_attach_command_works_for_user_who_has_only_the_copy(
     runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     runner.write("forever.py", ENDLESS_TRAIN_SCRIPT)
@@ -119,7 +119,7 @@ def test_printed_command_works_for_user_who_has_only_the_copy(
         trust(hosts[1], keys)
         words = ("-m", "paceline", "run", "--hosts", f"localhost,{friend}", "forever.py")
         running = runner.start_in(hosts[0].exec_prefix, *words, PATH=path)
-        running.wait_for_output("' attach '")
+        running.wait_for_output("it trains")
         (events,) = runner.cwd.glob("runs/*/events.jsonl")
         (text,) = (notice.text for notice in read_records(events, Notice) if "  command  " in notice.text)
         ssh = [*hosts[0].exec_prefix, f"{keys}/bin/ssh", friend, text.partition("  command  ")[2]]
