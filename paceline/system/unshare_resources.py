@@ -122,6 +122,7 @@ def reopen_files_privately(kept_fds: Collection[int]) -> None:
     """
     import fcntl  # imported late, since Windows does not have it
 
+    mapped_inodes = {int(line.split()[4]) for line in Path("/proc/self/maps").read_bytes().splitlines()}
     for fd, status in _stat_open_descriptors(kept_fds).items():
         flags = fcntl.fcntl(fd, fcntl.F_GETFL)
         path = _descriptor_path(fd)
@@ -130,7 +131,9 @@ def reopen_files_privately(kept_fds: Collection[int]) -> None:
             continue
         access = flags & os.O_ACCMODE
         is_segment = path.startswith(_PACELINE_MEMFD_PREFIX) and not path.startswith(_STDIN_MEMFD_PREFIX)
-        is_worth_copying = stat.S_ISREG(status.st_mode) and status.st_size <= _MAX_COPIED_FILE_BYTES and not is_segment
+        # Such a file only backs memory, whose mapping is private by now. Each tensor of a large model may have one.
+        is_memory = is_segment or (not status.st_nlink and status.st_ino in mapped_inodes)
+        is_worth_copying = stat.S_ISREG(status.st_mode) and status.st_size <= _MAX_COPIED_FILE_BYTES and not is_memory
         if access == os.O_WRONLY:
             new_fd = os.open(os.devnull, os.O_WRONLY)
         elif access == os.O_RDWR and is_worth_copying:

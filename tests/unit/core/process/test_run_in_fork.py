@@ -9,7 +9,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
+import torch
 
+from paceline.core.memory.disk_tensors import file_backed_zeros
 from paceline.core.process.run_in_fork import call_in_fork, exit_fork_with_reason, forked_script_copy
 from paceline.system import segment, unshare_resources
 from paceline.system.system_calls import wait_readable
@@ -56,6 +58,18 @@ def test_fork_reads_shared_memory_and_writes_privately(call) -> None:
 
     assert call(add_ten) == bytes([10, 11, 12, 13, 14])
     assert [memory[-1] for memory in memories] == [0, 1, 2, 3, 4]
+
+
+@EVERY_CHECK_FORK
+def test_fork_does_not_copy_tensors_in_files_to_memory(call) -> None:
+    weights = file_backed_zeros(torch.Size([4 << 20]), torch.uint8)
+
+    def write_and_measure_copies() -> bytes:
+        weights[0] = 7
+        copies = [path for path in Path("/proc/self/fd").iterdir() if "memfd:copy" in os.path.realpath(path)]
+        return bytes([weights[0], any(path.stat().st_size == weights.nbytes for path in copies)])
+
+    assert (call(write_and_measure_copies), weights[0]) == (bytes([7, False]), 0)
 
 
 @EVERY_CHECK_FORK
