@@ -41,8 +41,9 @@ WRAP = "import paceline\nmodel, optimizer, loader = paceline.init().wrap(model, 
 SPENT_BUDGET = """
 from paceline.core.process.process_context import current_worker
 variables = current_worker.script_loops.script_variables
-(variables.time_budget if variables.restart else current_worker._budget).record_snapshot_cost(1000, 0)
-del variables
+budget = variables.time_budget if variables.restart else current_worker._snapshot_timer._budget
+budget.record_snapshot_cost(1000, 0)
+del variables, budget
 """
 KILL = "if (epoch, number) == (3, 1) and not os.system('mkdir killed'): os.kill(os.getpid(), 9)"
 DEFINE_STOP = """
