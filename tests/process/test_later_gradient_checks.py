@@ -88,4 +88,5 @@ def test_later_checks_of_mean_loss_are_silent_and_harmless(kind: str, runner: Ru
 def test_worker_0_loss_before_check_is_reported(options: list[str], code: int, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", *options, args=["killed"])
     assert ended.code == code
-    assert "worker 0 was lost before it had compared" in ended.out + ended.err
+    reported = ended.err if code else str(ended.events)  # without `error`, a skipped check is only logged
+    assert "worker 0 was lost before it had compared" in reported
