@@ -93,7 +93,7 @@ for epoch in range(2):
                     print("stuck", flush=True)
                     while True:
                         pass
-                case "server" if run.is_main:
+                case "server" if not os.system("mkdir killer 2>/dev/null"):  # with leases, worker 0 may not get here
                     kill(pid_of("server", 1))
                 case "zygote" if run.is_main:
                     os.kill(os.getppid(), signal.SIGKILL)
