@@ -39,8 +39,8 @@ for sequences, lengths, labels in loader:
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("kind", "message"), [("unmasked", "the model reads the padding"), ("masked", "step as in one")]
+    ("kind", "message"), [("unmasked", "the model reads the padding"), ("masked", "first step matches one process")]
 )
 def test_only_unmasked_padding_is_reported(kind: str, message: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--split-batches", args=[kind])
-    assert message in ended.out + ended.err
+    assert message in str(ended.events)
