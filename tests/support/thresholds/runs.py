@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
 import time
@@ -89,8 +90,8 @@ def prepare_training(case: Case, directory: Path) -> Iterator[Training]:
     script = "ddp_script.py" if case.is_ddp else "wrapped_script.py"
     files = {name: (_SCRIPTS / name).read_text() for name in ("task.py", "probes.py")}
     files["train.py"] = (_SCRIPTS / script).read_text()
-    if not case.reads_gradients:  # paceline averages in backward if it finds a read that the script could reach
-        files["train.py"] = files["train.py"].replace("args.reads_gradients", "False")
+    if case.is_ddp and not case.reads_gradients:  # paceline averages in backward even if the read is never called
+        files["task.py"] = re.sub(r"\.grad\b", ".never_read", files["task.py"])
     if case.hosts > 1:
         with start_hosts(case.hosts, directory) as machines:
             for name, text in files.items():
