@@ -21,7 +21,7 @@ _SIO_TCP_INFO = 0xD8000027
 
 
 def count_received_bytes(sock: socket.socket) -> int:
-    """Returns 0 if the kernel does not report this."""
+    """Returns the total since the connection was opened, or 0 if the kernel has no such counter."""
     with suppress(OSError, struct.error):
         if sys.platform == "win32":
             info = ctypes.create_string_buffer(_WINDOWS_INFO.size)  # stays zero if the call fails
@@ -40,11 +40,11 @@ def count_received_bytes(sock: socket.socket) -> int:
             )
             return int(_WINDOWS_INFO.unpack(info)[0])
         elif sys.platform == "darwin":
-            return _read_tcp_option(sock, _TCP_CONNECTION_INFO, _MACOS_INFO)
+            return _read_tcp_counter(sock, _TCP_CONNECTION_INFO, _MACOS_INFO)
         elif IS_LINUX:
-            return _read_tcp_option(sock, socket.TCP_INFO, _LINUX_INFO)
+            return _read_tcp_counter(sock, socket.TCP_INFO, _LINUX_INFO)
     return 0
 
 
-def _read_tcp_option(sock: socket.socket, option: int, layout: struct.Struct) -> int:
+def _read_tcp_counter(sock: socket.socket, option: int, layout: struct.Struct) -> int:
     return int(layout.unpack(sock.getsockopt(socket.IPPROTO_TCP, option, layout.size))[0])

@@ -131,7 +131,8 @@ def reopen_files_privately(kept_fds: Collection[int]) -> None:
             continue
         access = flags & os.O_ACCMODE
         is_segment = path.startswith(_PACELINE_MEMFD_PREFIX) and not path.startswith(_STDIN_MEMFD_PREFIX)
-        # Such a file only backs memory, whose mapping is private by now. Each tensor of a large model may have one.
+        # A deleted file that is memory-mapped needs no copy, since its mapping is already copy-on-write. A large model
+        # may keep each weight in such a file.
         is_memory = is_segment or (not status.st_nlink and status.st_ino in mapped_inodes)
         is_worth_copying = stat.S_ISREG(status.st_mode) and status.st_size <= _MAX_COPIED_FILE_BYTES and not is_memory
         if access == os.O_WRONLY:

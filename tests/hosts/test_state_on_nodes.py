@@ -71,7 +71,7 @@ def test_stop_gathers_state_and_resume_sends_it_only_if_node_has_lost_it(runner,
 
     if not keeps_disk:
         shutil.rmtree(runner.cwd / "runs" / NODE_PARTS_DIRECTORY)
-        # Both nodes have one file system here, on which the second would find the part that the first has gathered.
+        # The nodes share a file system here, so the second could read its state from the first's checkpoint.
         hosts = (hosts[0], dataclasses.replace(hosts[1], hidden_directory="runs"))
     before = hosts[1].count_received_bytes()
     options["PACELINE_CHECKPOINT_EVERY"] = "1000"

@@ -319,7 +319,10 @@ class LeaderElection:
 
 
 def _takeover_priority(host: int, heartbeat: ElectionHeartbeat) -> tuple[int, bool, int]:
-    """A former standby may have the same checkpoint, but it lacks the steps since, and others may not reach it."""
+    """Returns the key by which candidates are compared: the newer checkpoint wins, then the standby, then the lower ID.
+
+    A former standby lacks the steps after its checkpoint, and the other machines may be unable to connect to it.
+    """
     return heartbeat.checkpoint_samples, heartbeat.is_standby, -host
 
 
