@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from paceline.errors import HostError
@@ -123,7 +123,11 @@ def list_local_interfaces() -> list[NetworkInterface]:
 
     import psutil
 
-    stats: Mapping[str, psutil._common.snicstats] = psutil.net_if_stats()
+    addresses = psutil.net_if_addrs()
+    try:
+        states = {name: (bool(stats.isup), int(stats.speed)) for name, stats in psutil.net_if_stats().items()}
+    except OSError:  # QEMU, which runs containers built for another processor, lacks the ioctl for a link's speed
+        states = dict.fromkeys(addresses, (True, 0))
     return [
         NetworkInterface(
             name,
@@ -132,10 +136,9 @@ def list_local_interfaces() -> list[NetworkInterface]:
                 for entry in entries
                 if entry.family in (socket.AF_INET, socket.AF_INET6)
             ),
-            name in stats and bool(stats[name].isup),
-            int(stats[name].speed) if name in stats else 0,
+            *states.get(name, (False, 0)),
         )
-        for name, entries in psutil.net_if_addrs().items()
+        for name, entries in addresses.items()
     ]
 
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+from unittest.mock import Mock
+
+import psutil
 import pytest
 
 from paceline.errors import HostError
@@ -81,3 +85,9 @@ def test_default_route_has_lowest_metric() -> None:
 
 def test_local_host_has_address() -> None:
     assert choose_address(list_local_interfaces()).address
+
+
+def test_interfaces_count_as_up_if_system_cannot_report_their_speed(monkeypatch) -> None:
+    expected = [NetworkInterface(interface.name, interface.addresses) for interface in list_local_interfaces()]
+    monkeypatch.setattr(psutil, "net_if_stats", Mock(side_effect=OSError(errno.ENOSYS, "ioctl(SIOCETHTOOL)")))
+    assert list_local_interfaces() == expected
