@@ -116,7 +116,8 @@ def _measure_with_psutil(pid: int) -> ProcessActivity:
         root = psutil.Process(pid)
         for process in (root, *root.children(recursive=True)):
             with suppress(psutil.Error, OSError):  # it has just ended
-                cpu_s += sum(process.cpu_times()[:4])
+                # On macOS, only os.times includes the children that have ended. On Windows, neither does.
+                cpu_s += sum((os.times() if process.pid == os.getpid() else process.cpu_times())[:4])
                 if hasattr(process, "io_counters"):  # not on macOS
                     io_bytes += sum(process.io_counters()[2:4])
                 names += [process.name()] * (process is not root)

@@ -117,7 +117,9 @@ def test_function_is_launched(computer: Computer) -> None:
 
 @pytest.mark.long
 def test_demo_replaces_killed_worker(computer: Computer) -> None:
-    assert "killing worker 1" in computer.paceline("demo").end()
+    output = computer.paceline("demo").end()
+    assert "killing worker 1" in output
+    assert "wine" not in computer.python or "other programs used" not in output
 
 
 @pytest.mark.long
