@@ -2,7 +2,8 @@
 
 ``python -m tests.versions [NAME...]``. Each name is a conda environment of its own below .cache/versions, of 1 to 2 GB:
 conda-forge has CPU builds of PyTorch, old and new, for every Python. It gets new releases months late, so the newest
-PyTorch is the one that pip chooses for a user: a CUDA build of 6 GB.
+PyTorch is the one that pip chooses for a user: a CUDA build of 6 GB. Since new users get that one, it also runs
+tests/process.
 """
 
 from __future__ import annotations
@@ -25,11 +26,13 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 @dataclass(frozen=True)
 class Environment:
-    """``packages``: from conda-forge. ``constraints``: name -> version, for what pip installs beside them."""
+    """``packages``: from conda-forge. ``constraints``: name -> version, for what pip installs beside them.
+    ``process_tests``: those that run in addition to tests/unit and tests/jobs."""
 
     name: str
     packages: tuple[str, ...]
     constraints: dict[str, str] = field(default_factory=dict)
+    process_tests: str = field(default="tests/process/test_torch_contracts.py", repr=False)
 
     def python(self, package: Path = ROOT) -> Path:
         """Installs ``package`` (this folder or a wheel) in a new environment, and returns the environment's Python.
@@ -78,7 +81,7 @@ ENVIRONMENTS = (
         (f"python={_OLDEST_PYTHON}", f"pytorch={_LOWEST['torch']}=cpu*", f"numpy={_LOWEST['numpy']}"),
         {name: version for name, version in _LOWEST.items() if name != "torch"},
     ),
-    Environment("newest-pytorch", ("python=3.13",)),
+    Environment("newest-pytorch", ("python=3.13",), process_tests="tests/process"),
     Environment("newest-python", ("python=3.14", "pytorch=*=cpu*")),
 )
 
@@ -129,7 +132,7 @@ def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -
     # Warnings are no errors here: old and new libraries deprecate functions that others still call.
     options = ["-W", "default", "-p", "no:cacheprovider", "-n", str(os.cpu_count()), "-m", "ci or not long"]
     tested = subprocess.run(
-        [python, "-m", "pytest", *options, "tests/unit", "tests/jobs", "tests/process/test_torch_contracts.py"],
+        [python, "-m", "pytest", *options, "tests/unit", "tests/jobs", environment.process_tests],
         cwd=source,
     ).returncode
     print(f"== {environment.name}: demo {_format_exit_code(demo)}, tests {_format_exit_code(tested)}", flush=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dis
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from itertools import takewhile
@@ -116,10 +116,17 @@ def _trace_stack(code: CodeType) -> tuple[dict[int, _StackState], bool]:
     return states, is_consistent
 
 
+@cache
 def innermost_loop_head(code: CodeType, offset: int) -> int | None:
     """Returns the start offset of the innermost ``for`` or ``while`` loop around ``offset``; None outside loops."""
-    jumps = (each for each in _control_flow_graph(code).instructions if "BACKWARD" in each.opname)
-    return max((jump.argval for jump in jumps if jump.argval <= offset < jump.offset), default=None)
+    graph = _control_flow_graph(code)
+    heads = (
+        jump.argval
+        for index, jump in enumerate(graph.instructions)
+        if "BACKWARD" in jump.opname and jump.argval <= offset < jump.offset
+        if graph.closes_loop_around(index, graph.instruction_index(offset))
+    )
+    return max(heads, default=None)
 
 
 def loop_target_names(code: CodeType, loop: ForLoop) -> frozenset[str]:
@@ -217,6 +224,18 @@ class _ControlFlowGraph:
         """True for the jump by which a script continues after a ``with`` block has swallowed an exception."""
         return any(each.opname == "WITH_EXCEPT_START" for each in self.instructions[max(index - 2, 0) : index])
 
+    def closes_loop_around(self, jump: int, index: int) -> bool:
+        """For a jump back over the instruction ``index``. Since Python 3.12, exception handlers are at the function's
+        end. Their jumps return to the statement after a ``try`` or ``with``, which need not be a loop's head."""
+        if jump in _reachable(0, lambda each: (target for target, _ in self.non_exception_successors(each))):
+            return True
+        head = self.instruction_index(self.instructions[jump].argval)
+
+        def successors_except_head(each: int) -> Iterator[int]:
+            return (target for target in self.successors[each] if target != head)
+
+        return jump in _reachable(index, successors_except_head) - _reachable(0, successors_except_head)
+
     def instruction_index(self, offset: int) -> int:
         return bisect_right(self._offsets, offset) - 1
 
@@ -231,6 +250,16 @@ class _ControlFlowGraph:
 
 
 _control_flow_graph = cache(_ControlFlowGraph)
+
+
+def _reachable(start: int, successors: Callable[[int], Iterator[int]]) -> set[int]:
+    reached = {start}
+    pending = [start]
+    while pending:
+        new = set(successors(pending.pop())) - reached
+        reached |= new
+        pending += new
+    return reached
 
 
 def _loads_introspection_builtin(instruction: dis.Instruction) -> bool:

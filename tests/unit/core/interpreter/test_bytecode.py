@@ -3,10 +3,11 @@
 import asyncio
 import dis
 import sys
+from contextlib import nullcontext
 
 import pytest
 
-from paceline.core.interpreter.bytecode import analyze_liveness, are_stack_slots_known
+from paceline.core.interpreter.bytecode import analyze_liveness, are_stack_slots_known, innermost_loop_head
 from paceline.core.interpreter.stack_frames import CAN_READ_STACK, loop_iterators
 
 SCRIPT = """
@@ -52,3 +53,29 @@ def test_slots_are_unknown_if_beyond_the_stack_or_different_by_path() -> None:
     assert are_stack_slots_known(code)
     assert not are_stack_slots_known(code.replace(co_stacksize=0, co_name="unequal"))
     assert not are_stack_slots_known(code.replace(co_code=without_pop, co_stacksize=99))
+
+
+HANDLERS = ["with nullcontext(): int()", "try: int()\nexcept ValueError: pass"]
+LOOPS = {
+    "no loop": ("{0}\nstep()\n{0}", None),
+    "after a loop": ("for _ in 'a':\n {1}\nstep()\nint()", None),
+    "before a loop": ("{0}\nstep()\nfor _ in 'a':\n {1}", None),
+    "for": ("for _ in 'a':\n {1}\n step()\n {1}", 1),
+    "inner for": ("for _ in 'a':\n for _ in 'b':\n  step()\n {1}", 2),
+    "before a break": ("for _ in 'ab':\n if _ == 'a':\n  step()\n  break\n {1}", 1),
+    "in a handler": ("try: int('')\nexcept ValueError:\n for _ in 'a':\n  step()", 3),
+    "only a handler repeats": ("for _ in 'a':\n try: step(); break\n except ValueError: pass", 1),
+}
+
+
+@pytest.mark.parametrize("handler", HANDLERS, ids=["with", "try"])
+@pytest.mark.parametrize("shape", LOOPS)
+def test_exception_handler_is_no_loop(shape: str, handler: str) -> None:
+    """Python 3.12 and newer jump back from a handler. `make versions` runs this test with them."""
+    source, line_of_loop = LOOPS[shape]
+    code = compile(source.format(handler, handler.replace("\n", "\n ")) + "\nint()" * 5, "train.py", "exec")
+    offsets = []
+    exec(code, {"nullcontext": nullcontext, "step": lambda: offsets.append(sys._getframe(1).f_lasti)})
+    heads = [each for each in dis.get_instructions(code) if each.opname == "FOR_ITER"]
+    expected = next((head.offset for head in heads if head.positions.lineno == line_of_loop), None)
+    assert innermost_loop_head(code, offsets[0]) == expected
