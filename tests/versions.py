@@ -26,8 +26,8 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 @dataclass(frozen=True)
 class Environment:
-    """``packages``: from conda-forge. ``constraints``: name -> version, for what pip installs beside them.
-    ``process_tests``: those that run in addition to tests/unit and tests/jobs."""
+    """A Python environment to test in. conda installs ``packages``, and pip the other dependencies, at the versions in
+    ``constraints``. ``process_tests`` is the part of tests/process that runs there."""
 
     name: str
     packages: tuple[str, ...]

@@ -43,8 +43,8 @@ def idle_cores(before: CpuUsage, after: CpuUsage) -> float:
 
 def cores_used_by_other_programs(before: CpuUsage, after: CpuUsage) -> float:
     """Returns how many cores other programs used on average between two measurements. Returns 0 if this was too little
-    to slow down training: below 10 % of the cores, or not more than the idle cores."""
-    if sys.platform == "win32":  # the run's own workers would count as other programs once they have ended
+    to slow down training: below 10 % of the cores, or not more than the idle cores. Always returns 0 on Windows."""
+    if sys.platform == "win32":  # the CPU time of ended workers is unknown, and would count as that of other programs
         return 0.0
     seconds = max(after.timestamp_s - before.timestamp_s, 1e-9)
     other_cores = (after.busy_s - before.busy_s - (after.process_tree_cpu_s - before.process_tree_cpu_s)) / seconds

@@ -116,7 +116,7 @@ def _measure_with_psutil(pid: int) -> ProcessActivity:
         root = psutil.Process(pid)
         for process in (root, *root.children(recursive=True)):
             with suppress(psutil.Error, OSError):  # it has just ended
-                # On macOS, only os.times includes the children that have ended. On Windows, neither does.
+                # psutil omits the CPU time of ended children on macOS and Windows. os.times has it on macOS.
                 cpu_s += sum((os.times() if process.pid == os.getpid() else process.cpu_times())[:4])
                 if hasattr(process, "io_counters"):  # not on macOS
                     io_bytes += sum(process.io_counters()[2:4])

@@ -21,7 +21,7 @@ _SIO_TCP_INFO = 0xD8000027
 
 
 def count_received_bytes(sock: socket.socket) -> int:
-    """Returns the total since the connection was opened, or 0 if the kernel has no such counter."""
+    """Returns the bytes received since the connection was opened, or 0 if the kernel has no such counter."""
     with suppress(OSError, struct.error):
         if sys.platform == "win32":
             info = ctypes.create_string_buffer(_WINDOWS_INFO.size)  # stays zero if the call fails

@@ -74,7 +74,7 @@ def finish(machines: Machines) -> None:
     (machines.shared_directory / "end").touch()
     machines.await_all_exited()
     results = [disk for disk in machines.disks if (disk / "result.json").exists()]
-    # Worker 0 writes it, and the coordinator's machine gets a copy.
+    # Worker 0 writes result.json, and the coordinator's machine gets a copy.
     assert len({(disk / "result.json").read_text() for disk in results}) == 1, machines.report()
     checked_result(CommandResult(0, "", "", results[0]), EPOCHS)
     assert hosts_with_rows(machines) == []

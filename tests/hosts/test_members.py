@@ -148,7 +148,7 @@ def test_machines_allreduce_in_every_step_while_one_replaces_another(start: Star
     assert scale(machines, f"localhost,{THIRD}").code == 0
     running.wait_for_output(f"{SECOND} has left the run")
     machines.await_steps(0, 2, count=3)
-    # Checked before the shards end: with unequal shards, one later step sends its gradients through the coordinator.
+    # Check this before the data runs out: with unequal shards, a later step sends its gradients via the coordinator.
     for machine, sizes in ((0, [2, 3, 2]), (2, [3, 2])):
         assert [size for size, _ in groupby(size for _, size in machines.steps(machine))] == sizes
     (shared / "hurry").touch()

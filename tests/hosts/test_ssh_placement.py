@@ -27,7 +27,7 @@ pytestmark = [
 ]
 SECOND, THIRD = "10.77.0.2", "10.77.0.3"
 # Each process that runs the script leaves a file on its machine.
-# Marks each machine that runs it with an empty directory. A file would be copied to the first machine too.
+# This script creates a directory on each machine that runs it. A file would also be copied to the first machine.
 MARKING_SCRIPT = SCRIPT.replace(
     "torch.manual_seed(1)", "__import__('os').makedirs('has-run', exist_ok=True)\ntorch.manual_seed(1)"
 )

@@ -124,7 +124,7 @@ def innermost_loop_head(code: CodeType, offset: int) -> int | None:
         jump.argval
         for index, jump in enumerate(graph.instructions)
         if "BACKWARD" in jump.opname and jump.argval <= offset < jump.offset
-        if graph.closes_loop_around(index, graph.instruction_index(offset))
+        if graph.is_in_loop(graph.instruction_index(offset), backward_jump=index)
     )
     return max(heads, default=None)
 
@@ -224,17 +224,23 @@ class _ControlFlowGraph:
         """True for the jump by which a script continues after a ``with`` block has swallowed an exception."""
         return any(each.opname == "WITH_EXCEPT_START" for each in self.instructions[max(index - 2, 0) : index])
 
-    def closes_loop_around(self, jump: int, index: int) -> bool:
-        """For a jump back over the instruction ``index``. Since Python 3.12, exception handlers are at the function's
-        end. Their jumps return to the statement after a ``try`` or ``with``, which need not be a loop's head."""
-        if jump in _reachable(0, lambda each: (target for target, _ in self.non_exception_successors(each))):
+    def is_in_loop(self, index: int, backward_jump: int) -> bool:
+        """True if ``backward_jump``, which jumps over the instruction ``index``, repeats a loop around it.
+
+        Since Python 3.12, exception handlers are at the function's end, and also jump back to the statement after their
+        ``try`` or ``with``. So a handler's jump counts only if it is the back edge of a natural loop: every path to it
+        passes its target.
+        """
+        main_path = _find_reachable(0, lambda each: (target for target, _ in self.non_exception_successors(each)))
+        if backward_jump in main_path:
             return True
-        head = self.instruction_index(self.instructions[jump].argval)
+        head = self.instruction_index(self.instructions[backward_jump].argval)
 
         def successors_except_head(each: int) -> Iterator[int]:
             return (target for target in self.successors[each] if target != head)
 
-        return jump in _reachable(index, successors_except_head) - _reachable(0, successors_except_head)
+        reachable_without_head = _find_reachable(0, successors_except_head)
+        return backward_jump in _find_reachable(index, successors_except_head) - reachable_without_head
 
     def instruction_index(self, offset: int) -> int:
         return bisect_right(self._offsets, offset) - 1
@@ -252,7 +258,7 @@ class _ControlFlowGraph:
 _control_flow_graph = cache(_ControlFlowGraph)
 
 
-def _reachable(start: int, successors: Callable[[int], Iterator[int]]) -> set[int]:
+def _find_reachable(start: int, successors: Callable[[int], Iterator[int]]) -> set[int]:
     reached = {start}
     pending = [start]
     while pending:

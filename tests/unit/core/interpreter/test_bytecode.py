@@ -3,6 +3,7 @@
 import asyncio
 import dis
 import sys
+import textwrap
 from contextlib import nullcontext
 
 import pytest
@@ -56,15 +57,16 @@ def test_slots_are_unknown_if_beyond_the_stack_or_different_by_path() -> None:
 
 
 HANDLERS = ["with nullcontext(): int()", "try: int()\nexcept ValueError: pass"]
+# Name -> a script, and the line of the innermost loop around its step(). HANDLER stands for one of HANDLERS.
 LOOPS = {
-    "no loop": ("{0}\nstep()\n{0}", None),
-    "after a loop": ("for _ in 'a':\n {1}\nstep()\nint()", None),
-    "before a loop": ("{0}\nstep()\nfor _ in 'a':\n {1}", None),
-    "for": ("for _ in 'a':\n {1}\n step()\n {1}", 1),
-    "inner for": ("for _ in 'a':\n for _ in 'b':\n  step()\n {1}", 2),
-    "before a break": ("for _ in 'ab':\n if _ == 'a':\n  step()\n  break\n {1}", 1),
-    "in a handler": ("try: int('')\nexcept ValueError:\n for _ in 'a':\n  step()", 3),
-    "only a handler repeats": ("for _ in 'a':\n try: step(); break\n except ValueError: pass", 1),
+    "no loop": ("HANDLER\nstep()\nHANDLER", None),
+    "after a loop": ("for _ in [0]:\n HANDLER\nstep()\nint()", None),
+    "before a loop": ("HANDLER\nstep()\nfor _ in [0]:\n HANDLER", None),
+    "in a loop": ("for _ in [0]:\n HANDLER\n step()\n HANDLER", 1),
+    "in an inner loop": ("for _ in [0]:\n for _ in [0]:\n  step()\n HANDLER", 2),
+    "before a break": ("for i in [0, 1]:\n if i == 0:\n  step()\n  break\n HANDLER", 1),
+    "in a handler's loop": ("try: int('')\nexcept ValueError:\n for _ in [0]:\n  step()", 3),
+    "in a retry loop": ("for _ in [0]:\n try: step(); break\n except ValueError: pass", 1),
 }
 
 
@@ -73,7 +75,8 @@ LOOPS = {
 def test_exception_handler_is_no_loop(shape: str, handler: str) -> None:
     """Python 3.12 and newer jump back from a handler. `make versions` runs this test with them."""
     source, line_of_loop = LOOPS[shape]
-    code = compile(source.format(handler, handler.replace("\n", "\n ")) + "\nint()" * 5, "train.py", "exec")
+    source = source.replace(" HANDLER", textwrap.indent(handler, " ")).replace("HANDLER", handler)
+    code = compile(source + "\nint()" * 5, "train.py", "exec")  # a short ending would be copied into the handler
     offsets = []
     exec(code, {"nullcontext": nullcontext, "step": lambda: offsets.append(sys._getframe(1).f_lasti)})
     heads = [each for each in dis.get_instructions(code) if each.opname == "FOR_ITER"]
