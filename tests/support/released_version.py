@@ -17,7 +17,14 @@ from tests.support.paths import ROOT
 
 Release = Callable[[str], Path]
 
-COMMITS = {"0.3.0": "0da4e716", "0.4.0": "a27f7059", "0.5.0": "de1b762f", "0.6.0": "fdb5287a", "0.7.0": "1ddec089"}
+COMMITS = {
+    "0.3.0": "0da4e716",
+    "0.4.0": "a27f7059",
+    "0.5.0": "de1b762f",
+    "0.6.0": "fdb5287a",
+    "0.7.0": "1ddec089",
+    "0.8.0": "977233c5",
+}
 
 
 @pytest.fixture(scope="session")
