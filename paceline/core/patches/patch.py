@@ -1,12 +1,17 @@
 """Monkey-patches other libraries. All of paceline's patches go through this file.
 
 ``patch_list.py`` declares each ``Patch``. The file that needs a patch installs it, with its own replacement.
+
+A library's version may lack a target. A missing public name is skipped, since no script can call it. A missing private
+name is an error: the library probably still does that work, under a name that paceline does not know.
 """
 
 from __future__ import annotations
 
 import itertools
 import os
+import platform
+import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -16,6 +21,7 @@ from pkgutil import resolve_name
 from types import BuiltinFunctionType, CellType, FrameType, FunctionType
 from typing import Any, ClassVar
 
+from paceline.errors import HostError
 from paceline.system.loaded_modules import module_globals
 
 _INHERITED = object()  # placeholder for the original value if a class inherits the patched attribute
@@ -41,20 +47,25 @@ class Patch:
 
     def current(self, name: str) -> Any:
         """Returns the value that a target has now."""
-        return resolve_name(self._find_targets(name)[0])
+        return _resolve_required(self._find_targets(name)[0])
 
     def replace(self, name: str, replacement: object) -> None:
         """Sets a target to ``replacement``. If another patch changes the same function, use ``wrap``, which chains
         both."""
-        for target in self._find_targets(name):
+        for target in self._find_existing_targets(name):
             owner, attribute = resolve_target(target)
             assert not callable(replacement) or sum(target in patch.targets for patch in Patch.all) == 1, target
             self._originals.setdefault(target, vars(owner).get(attribute, _INHERITED))
             setattr(owner, attribute, replacement)
 
+    def add(self, name: str, value: object) -> None:
+        """Sets a target that the installed version lacks."""
+        (target,) = self._find_targets(name)
+        setattr(*resolve_target(target), value)
+
     def restore(self, name: str) -> None:
         """Undoes ``replace``."""
-        for target in self._find_targets(name):
+        for target in self._find_existing_targets(name):
             owner, attribute = resolve_target(target)
             if (original := self._originals.pop(target)) is _INHERITED:
                 delattr(owner, attribute)
@@ -64,7 +75,7 @@ class Patch:
     def replace_undecorated(self, name: str, replacement: Callable[..., Any]) -> None:
         """Replaces a function inside its ``no_grad`` decorator, so the patch also reaches scripts that have already
         imported the function."""
-        for target in self._find_targets(name):
+        for target in self._find_existing_targets(name):
             _decorated_function_cell(resolve_name(target)).cell_contents = replacement
 
     def wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
@@ -74,7 +85,8 @@ class Patch:
         libraries' wrappers stay in place. Installing a patch again replaces its wrapper.
         """
         with _lock:
-            targets = self._find_targets(name)
+            if not (targets := self._find_existing_targets(name)):
+                return
             layers = _installed_layers(targets[0])
             if own := next((layer for layer in layers if layer.patch is self), None):
                 own.wrapper = wrapper
@@ -88,12 +100,14 @@ class Patch:
 
     def wrap_with_imports(self, name: str, wrapper: Callable[..., Any]) -> None:
         """Like ``wrap``, and also reaches the modules that have imported the function under its own name."""
-        original = self.current(name)
+        if not (targets := self._find_existing_targets(name)):
+            return
+        original = resolve_name(targets[0])
         self.wrap(name, wrapper)
         attribute = name.rpartition(".")[2]
         for module in list(sys.modules.values()):
             if module_globals(module).get(attribute) is original:
-                module_globals(module)[attribute] = self.current(name)
+                module_globals(module)[attribute] = resolve_name(targets[0])
 
     def wrap_in_place(self, name: str, function: Any, wrapper: Callable[..., Any]) -> Callable[..., Any] | None:
         """Makes calls of a function go to ``wrapper(function, original, *args, **kwargs)``, also through references
@@ -121,7 +135,8 @@ class Patch:
         """Undoes ``wrap``. If another library has since wrapped our wrapper, ours stays in place and only forwards
         calls."""
         with _lock:
-            targets = self._find_targets(name)
+            if not (targets := self._find_existing_targets(name)):
+                return
             layers = _installed_layers(targets[0])
             for layer, outer in itertools.zip_longest(layers, layers[1:]):
                 if layer.patch is self:
@@ -134,12 +149,51 @@ class Patch:
     def register(self, name: str, *args: Any, **kwargs: Any) -> Any:
         """Calls a target such as ``sys.addaudithook``, which adds a hook for the whole process."""
         (target,) = self._find_targets(name)
-        return resolve_name(target)(*args, **kwargs)
+        return _resolve_required(target)(*args, **kwargs)
 
     def _find_targets(self, name: str) -> list[str]:
         targets = [target for target in self.targets if f".{target}".replace(":", ".").endswith(f".{name}")]
         assert targets, f"{name} is none of {self.targets}"
         return targets
+
+    def _find_existing_targets(self, name: str) -> list[str]:
+        """Leaves out a missing public name. Raises HostError for a missing private one."""
+        return [target for target in self._find_targets(name) if _check_exists(target)]
+
+
+def _check_exists(target: str) -> bool:
+    """Returns False for a missing public name. Raises HostError for a missing private one."""
+    try:
+        _resolve_required(target)
+    except HostError:
+        if is_private(target):
+            raise
+        return False
+    return True
+
+
+def is_private(target: str) -> bool:
+    return any(part.startswith("_") and not part.endswith("__") for part in re.split("[.:]", target))
+
+
+def _resolve_required(target: str) -> Any:
+    """Returns a target's value. Raises HostError if the installed version lacks it."""
+    try:
+        return resolve_name(target)
+    except (AttributeError, ModuleNotFoundError) as error:
+        library = re.split("[.:]", target)[0]
+        if library in sys.stdlib_module_names:
+            library = "Python"
+            version = platform.python_version()
+            fix = "upgrade paceline, or use an earlier version of Python"
+        else:
+            version = str(getattr(sys.modules.get(library), "__version__", "")).partition("+")[0]
+            fix = f"upgrade paceline, or: pip install '{library}!={version}'"
+        raise HostError(
+            f"this version of paceline does not work with {library} {version}",
+            why=f"paceline patches {target.replace(':', '.')}, which that version lacks",
+            fix=fix,
+        ) from error
 
 
 def resolve_target(target: str) -> tuple[Any, str]:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial, reduce, wraps
+from functools import reduce, wraps
 from typing import Any, NoReturn, Protocol
 
 import msgspec
@@ -341,7 +341,7 @@ def install_process_group(
     for function in (init_process_group, _new_process_group_helper, broadcast_object_list):
         patch_list.PROCESS_GROUP.replace(function.__name__, function)
     why = "all ranks must keep taking their steps together"
-    for name in filter(partial(hasattr, dist), ("breakpoint", "shrink_group")):
+    for name in ("breakpoint", "shrink_group"):
         patch_list.PROCESS_GROUP.replace(name, refusing_function(f"torch.distributed.{name}", why))
     if insecure:
         patch_list.REFUSED_OBJECTS.replace("_object_to_tensor", _refuse_objects)

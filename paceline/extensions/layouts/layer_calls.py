@@ -174,7 +174,7 @@ def _backport_top_saved_hooks(autograd: Any) -> None:
 
     patch_list.SAVED_TENSOR_HOOKS.replace("_push_saved_tensors_default_hooks", enter)
     patch_list.SAVED_TENSOR_HOOKS.replace("_pop_saved_tensors_default_hooks", leave)
-    patch_list.SAVED_TENSOR_HOOKS.replace(
+    patch_list.SAVED_TENSOR_HOOKS.add(
         "_top_saved_tensors_default_hooks", lambda _: (getattr(entered, "hooks", None) or (None,))[0]
     )
 
