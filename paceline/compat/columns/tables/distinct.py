@@ -1,3 +1,0 @@
-"""Old module path, which files saved by ``torch.save`` with paceline 0.2 refer to."""
-
-from paceline.extensions.columns.tables.dictionary_encoding import Distinct as Distinct
