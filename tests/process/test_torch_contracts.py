@@ -1,4 +1,4 @@
-"""The patches take what the installed PyTorch's own functions take. ``make versions`` runs this with the newest one."""
+"""The patches fit the installed PyTorch, or the run says that they do not. ``make newest`` runs this too."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import json
 import pytest
 import torch
 
+from paceline.system.operating_system import PORTABLE_ENV_VAR
+from tests.support.changed_torch import DELETE_PRIVATE_NAME, change_torch
 from tests.support.processes.runner import Runner
 
 # Dumps the current signature of each torch function in the patch list to a JSON file.
@@ -106,3 +108,15 @@ def test_feature_gives_result_of_torchrun_despite_kill(feature: str, runner: Run
     ended = runner.start_run("train.py", "--workers", "2", KILL="0").end()
     assert ended.code == 0, ended.err
     assert (runner.cwd / "norm-0").read_text() == expected
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.no_fork_server
+@pytest.mark.parametrize("variables", [{}, {PORTABLE_ENV_VAR: "1"}], ids=["forked", "spawned"])
+def test_missing_private_target_ends_run_before_script_starts(variables: dict[str, str], runner: Runner) -> None:
+    path = change_torch(runner.cwd, DELETE_PRIVATE_NAME)
+    ended = runner.start_run(f"open('started', 'w')\n{WRAPPED}", PYTHONPATH=path, **variables).end()
+    assert (ended.code, (runner.cwd / "started").exists(), "Traceback" in ended.err) == (4, False, False), ended.err
+    assert "_maybe_opt_step" in ended.err
+    assert f"pip install 'torch!={torch.__version__.partition('+')[0]}'" in ended.err

@@ -6,13 +6,11 @@ These tests read the source. ``tests/process/test_installed_patches.py`` looks a
 import ast
 import re
 from collections.abc import Iterator
-from importlib.util import find_spec
 
 import pytest
-import torch
 
 from paceline.core.patches import patch_list
-from paceline.core.patches.patch import Patch, resolve_target
+from paceline.core.patches.patch import Patch
 from tests.support.paths import ROOT
 from tests.support.syntax_trees import package_trees
 
@@ -23,19 +21,6 @@ GLOBAL_HOOKS = re.compile(
     r"addaudithook|settrace|setprofile|(meta_path|path_hooks)\.(insert|append)"
     r"|register_(optimizer_step|module)_\w*hook|register_backend"
 )
-SLOW_LIBRARIES = (
-    "accelerate",
-    "datasets",
-    "deepspeed",
-    "huggingface_hub",
-    "lightning",
-    "pytorch_lightning",
-    "ray",
-    "transformers",
-    "webdataset",
-)
-# Target -> the first version of torch that has it.
-NEWER_TARGETS = {"torch._C:_autograd._top_saved_tensors_default_hooks": "2.7", "torch.distributed:shrink_group": "2.10"}
 
 
 def root_name(node: ast.expr) -> str | None:
@@ -108,21 +93,3 @@ def test_each_patch_is_listed_and_used() -> None:
     assert list(PATCHES.values()) == Patch.all
     sources = (path.read_text(encoding="utf-8") for path in (ROOT / "paceline").rglob("*.py"))
     assert {name for source in sources for name in re.findall(r"patch_list\.([A-Z_]+)", source)} == {*PATCHES}
-
-
-def targets_by_library() -> Iterator[object]:
-    targets = sorted({target for patch in PATCHES.values() for target in patch.targets})
-    yield pytest.param("torch", [target for target in targets if not target.startswith(SLOW_LIBRARIES)], id="torch")
-    for library in SLOW_LIBRARIES:
-        own = [target for target in targets if target.startswith(library)]
-        yield pytest.param(library, own, id=library, marks=pytest.mark.slow)
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore")  # of the libraries' imports
-@pytest.mark.parametrize(("library", "targets"), list(targets_by_library()))
-def test_each_target_exists(library: str, targets: list[str]) -> None:
-    if find_spec(library) is None:
-        pytest.skip(f"{library} is not installed")
-    expected = [target for target in targets if torch.__version__ >= NEWER_TARGETS.get(target, "2")]
-    assert [target for target in expected if not hasattr(*resolve_target(target))] == []

@@ -15,9 +15,11 @@ import socket
 from collections.abc import Sequence
 
 from paceline.core.memory.channel import Channel, ChannelClosedError
+from paceline.core.patches.patch_list import check_installed_versions
 from paceline.core.process.sandboxed_run import enter_sandbox
 from paceline.core.process.standard_input import SharedStdin
 from paceline.core.process.worker_signals import JOB_SIGNALS
+from paceline.errors import PacelineError
 from paceline.protocol import messages
 from paceline.system import allocator
 from paceline.system.prctl import die_with_parent, set_process_name
@@ -35,7 +37,10 @@ def main(descriptor: int, parent_pid: int, *modules: str) -> None:
     channel = Channel(socket.socket(fileno=descriptor))
     stdin = SharedStdin()
     gc.disable()  # makes the imports a sixth faster
-    versions = preload_modules(modules)
+    try:
+        first_message: messages.AnyMessage = messages.ForkserverReady(preload_modules(modules))
+    except PacelineError as error:
+        first_message = messages.ProcessFailed.from_error(error)
     gc.freeze()  # keeps the garbage collector from writing to pages shared with forked processes
     gc.enable()
     wakeup_fd = open_child_exit_pipe()
@@ -44,7 +49,7 @@ def main(descriptor: int, parent_pid: int, *modules: str) -> None:
     poll.register(channel, select.POLLIN)
     poll.register(wakeup_fd, select.POLLIN)
     try:
-        channel.send(messages.ForkserverReady(versions))
+        channel.send(first_message)
         while True:
             ready = {fd for fd, _ in poll.poll()}
             if wakeup_fd in ready:
@@ -70,7 +75,7 @@ def ignore_job_signals() -> None:
 
 
 def preload_modules(modules: Sequence[str]) -> dict[str, str]:
-    """Imports torch and ``modules``. Returns the versions of the main packages."""
+    """Imports torch and ``modules``. Returns the versions of the main packages. Raises HostError."""
     import platform
 
     import numpy
@@ -78,6 +83,7 @@ def preload_modules(modules: Sequence[str]) -> dict[str, str]:
 
     from paceline import __version__
 
+    check_installed_versions()
     for module in modules:
         importlib.import_module(module)
 

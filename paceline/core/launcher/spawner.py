@@ -23,6 +23,7 @@ from paceline import __version__
 from paceline.core.launcher.forkserver import ignore_job_signals, preload_modules
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.process.standard_input import SharedStdin
+from paceline.errors import PacelineError
 from paceline.protocol import messages
 from paceline.system.descriptor_socket import socket_pair
 from paceline.system.spawned_process import SpawnedProcess
@@ -114,15 +115,22 @@ def main(parent_pid: int, channel_fd: int) -> NoReturn:
     """Imports torch, waits for a role, and runs it."""
     ignore_job_signals()
     modules = msgspec.json.decode(sys.stdin.buffer.read(), type=list[str])
-    with suppress(Exception):  # the import below fails again, and then its error goes to the log
+    import_error = None
+    try:
         preload_modules(modules)
+    except Exception as error:  # noqa: BLE001  raised below, once it goes to the log
+        import_error = error
     channel = Channel(socket.socket(fileno=channel_fd), parent_pid)
     request, descriptors = channel.receive()
     assert isinstance(request, messages.ForkProcess)
     for fd in descriptors:
         os.set_inheritable(fd, False)
     os.dup2(descriptors[3], 2)
-    preload_modules(modules)
+    if isinstance(import_error, PacelineError):
+        channel.send(messages.ProcessFailed.from_error(import_error))
+        sys.exit(import_error.exit_code)
+    if import_error is not None:
+        raise import_error
     from paceline.core.launcher import forked_process
 
     forked_process.main(request, channel, descriptors[2:], parent_pid, SharedStdin(descriptors[:2]))

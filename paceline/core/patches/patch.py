@@ -14,7 +14,7 @@ import platform
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial, update_wrapper
 from pkgutil import resolve_name
@@ -32,13 +32,14 @@ class Patch:
     ``torch.nn:Module.train``.
 
     The ``name`` argument of each method is a target's last part, such as ``train``. Targets with the same name get the
-    same replacement.
+    same replacement. ``optional``: private targets that paceline does not need in a version that lacks them.
     """
 
     all: ClassVar[list[Patch]] = []  # in the order of their declaration
 
-    def __init__(self, *targets: str, when: str, why: str) -> None:
-        self.targets = targets
+    def __init__(self, *targets: str, when: str, why: str, optional: tuple[str, ...] = ()) -> None:
+        self.targets = (*targets, *optional)
+        self.required = frozenset(filter(is_private, targets))
         self.when = when
         self.why = why
         self.order = len(Patch.all)
@@ -157,19 +158,24 @@ class Patch:
         return targets
 
     def _find_existing_targets(self, name: str) -> list[str]:
-        """Leaves out a missing public name. Raises HostError for a missing private one."""
-        return [target for target in self._find_targets(name) if _check_exists(target)]
+        """Raises HostError if a required one is missing."""
+        return [target for target in self._find_targets(name) if self._check_exists(target)]
+
+    def _check_exists(self, target: str) -> bool:
+        try:
+            _resolve_required(target)
+        except HostError:
+            if target in self.required:
+                raise
+            return False
+        return True
 
 
-def _check_exists(target: str) -> bool:
-    """Returns False for a missing public name. Raises HostError for a missing private one."""
-    try:
-        _resolve_required(target)
-    except HostError:
-        if is_private(target):
-            raise
-        return False
-    return True
+def check_required_targets(patches: Iterable[Patch]) -> None:
+    """Raises HostError if a module that is already imported lacks a required target."""
+    for target in sorted(target for patch in patches for target in patch.required):
+        if target.partition(":")[0] in sys.modules:
+            _resolve_required(target)
 
 
 def is_private(target: str) -> bool:

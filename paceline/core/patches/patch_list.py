@@ -4,7 +4,7 @@ The order matters where two patches change one function: the later one gets the 
 earlier one. A *worker* runs the user's script. An *unchanged script* is one that is written for torchrun.
 """
 
-from paceline.core.patches.patch import Patch
+from paceline.core.patches.patch import Patch, check_required_targets
 
 _STEP_PRE_HOOK = "torch.optim.optimizer:register_optimizer_step_pre_hook"
 _STEP_POST_HOOK = "torch.optim.optimizer:register_optimizer_step_post_hook"
@@ -13,6 +13,11 @@ _IN_LOCAL_WORKERS = "in each worker that the launcher forks"
 _IN_UNCHANGED_SCRIPTS = "in each worker of an unchanged script"
 _ON_SEVERAL_MACHINES = "in each worker and pipeline stage of a run on several machines, or on Ray"
 _IN_FIRST_STEP_CHECK = "in the forked copy of a worker that checks the first step"
+
+
+def check_installed_versions() -> None:
+    """Raises HostError if Python or an imported library lacks a private name that paceline must patch."""
+    check_required_targets(Patch.all)
 
 
 def _in_each(modules: str, attributes: str) -> list[str]:
@@ -320,7 +325,7 @@ DEFERRED_LAYERS = Patch(
 )
 SAVED_TENSOR_HOOKS = Patch(
     *_in_each("torch._C", "_autograd._push_saved_tensors_default_hooks _autograd._pop_saved_tensors_default_hooks"),
-    "torch._C:_autograd._top_saved_tensors_default_hooks",
+    optional=("torch._C:_autograd._top_saved_tensors_default_hooks",),
     when="in each process that loads paceline's pipelines, with torch 2.6",
     why="a pipeline must know whether it runs inside checkpoint(); only torch 2.7 and newer report this",
 )
@@ -406,8 +411,10 @@ GRADIENT_READS_BEFORE_STEP = Patch(
 )
 WATCHED_GRADIENTS = Patch(
     "torch.utils._foreach_utils:_foreach_supported_types.append",
-    "torch._functorch.config:check_custom_op_aliasing",
-    "torch._dynamo.config:traceable_tensor_subclasses.add",
+    optional=(
+        "torch._functorch.config:check_custom_op_aliasing",
+        "torch._dynamo.config:traceable_tensor_subclasses.add",
+    ),
     when="in an unchanged script on several ranks in sync mode",
     why="clipping and torch.compile accept the tensor subclass that paceline uses to detect reads of gradients",
 )

@@ -63,8 +63,7 @@ class GradientWatcher:
         self._reuses_copies = False  # True once the script has used a tensor computed from an earlier average
         WatchedGradient.watcher = self
         patch_list.WATCHED_GRADIENTS.register("append", WatchedGradient)
-        if hasattr(torch._functorch.config, "check_custom_op_aliasing"):  # in torch 2.13, it refuses all subclasses
-            patch_list.WATCHED_GRADIENTS.replace("check_custom_op_aliasing", False)
+        patch_list.WATCHED_GRADIENTS.replace("check_custom_op_aliasing", False)  # in torch 2.13, it refuses subclasses
         if not hasattr(torch._dynamo.config, "nontraceable_tensor_subclasses"):  # torch 2.6 traces only listed ones
             patch_list.WATCHED_GRADIENTS.register("add", WatchedGradient)
 

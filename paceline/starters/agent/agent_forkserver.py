@@ -150,7 +150,7 @@ def main(parent_pid: int, requests_fd: int) -> None:
     server_pid = os.getpid()
     with socket.socket(fileno=requests_fd) as requests:
         modules, _, early_imports = requests.recv(_MAX_MESSAGE_BYTES).decode(errors="replace").partition("\n")
-        _import_ahead(modules.split(), early_imports.split())
+        import_error = _import_ahead(modules.split(), early_imports.split())
         module, (config_fd, output_fd, *descriptors) = _serve_until_forked(requests)
     os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -158,17 +158,24 @@ def main(parent_pid: int, requests_fd: int) -> None:
         os.dup2(source, target)
     os.close(config_fd)
     os.close(output_fd)
+    if import_error is not None and "torch" not in sys.modules:  # a second import of torch would hide the cause
+        raise import_error
     importlib.import_module(module).main(server_pid, *descriptors)
 
 
-def _import_ahead(modules: Sequence[str], early_imports: Sequence[str]) -> None:
+def _import_ahead(modules: Sequence[str], early_imports: Sequence[str]) -> Exception | None:
+    """Returns the error of an import that has failed."""
     gc.disable()  # makes the imports a sixth faster
-    with suppress(Exception):  # a forked process will hit the same import error, and the user sees its output
+    import_error = None
+    try:
         preload_modules([*ENTRY_POINTS.preloaded_modules, *modules])
+    except Exception as error:  # noqa: BLE001  a forked process meets it again, and the user sees that one's output
+        import_error = error
     run_early_imports(early_imports)  # only now does torch have one thread
     gc.freeze()  # keeps the collector from writing to memory that forked processes share
     gc.enable()
     sys.stdout.flush()
+    return import_error
 
 
 def _serve_until_forked(requests: socket.socket) -> tuple[str, list[int]]:

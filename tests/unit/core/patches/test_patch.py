@@ -8,7 +8,8 @@ from types import ModuleType
 
 import pytest
 
-from paceline.core.patches.patch import Patch
+from paceline.core.patches.patch import Patch, check_required_targets
+from paceline.errors import HostError
 
 
 @pytest.fixture
@@ -99,3 +100,22 @@ def test_wrapped_builtin_behaves_like_builtin(library) -> None:
     assert holder.stat("/") == os.stat("/")
     assert pickle.loads(pickle.dumps(library.stat)) is library.stat  # noqa: S301
     assert library.stat in os.supports_dir_fd
+
+
+@pytest.mark.parametrize("method", ["replace", "wrap", "wrap_with_imports"])
+def test_missing_target_is_skipped_unless_it_is_private(library: ModuleType, method: str) -> None:
+    library.__version__ = "3.1+cpu"
+    names = {*vars(library)}
+    patch = Patch("library:gone", "library:Child._gone", optional=("library:_new",), when="in a test", why="")
+    for name in ("gone", "_new"):
+        getattr(patch, method)(name, prepend(name))
+        patch.unwrap(name)
+    assert {*vars(library)} == names
+    with pytest.raises(HostError, match=r"does not work with library 3\.1\n.* library\.Child\._gone"):
+        getattr(patch, method)("_gone", prepend("_gone"))
+
+
+def test_check_before_start_needs_private_targets_of_imported_modules(library: ModuleType) -> None:
+    check_required_targets([declare("library:gone"), declare("not_imported:_gone")])
+    with pytest.raises(HostError, match="_gone"):
+        check_required_targets([declare("library:_gone")])
