@@ -234,6 +234,7 @@ KIND_BY_SUBKIND = {
     "restart": "resume",  # the run continues from a checkpoint
     "takeover": "machine",  # a standby machine has become the coordinator
     "server_replaced": "died",
+    "failed_start": "died",  # the script has failed in a new worker, and the run continues without it
     "failed_after_move": "died",  # the script has failed on the machine to which its rank has moved
     "unwrapped": "warning",  # the script never called run.wrap
     "not_compared": "compared",  # the check of the first step was skipped

@@ -125,6 +125,13 @@ class Coordinator:
         # False once NEVER_WRAPPED_WARNING has been shown, or if the script is not expected to train.
         self.should_warn_unwrapped = True
 
+    def mark_as_invited(self, rank: int, host: str) -> None:
+        """Treats a worker of the start like one that came later: the run survives its failure until it has trained."""
+        worker = self._workers[rank]
+        worker.host = host
+        worker.has_moved = self._has_fixed_ranks
+        worker.is_new = not self._has_fixed_ranks
+
     @property
     def desired_num_workers(self) -> int:
         return len(self._desired_ranks)
@@ -312,6 +319,8 @@ class Coordinator:
         """
         if worker.failure is not None and worker.failure.error_class in (*_FALLBACK_ERRORS, _FAILED_AFTER_MOVE):
             return []
+        if failure.required_options and not any(each.has_made_progress for each in self._workers.values()):
+            return self._fail_run("worker", rank, failure)  # the run starts again with these options, on all machines
         if self._is_expendable(rank) or failure.error_class == "NotBack":
             worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
         elif worker.has_moved and not worker.has_failed_since_move and failure.error_class not in _RETRIED_ERRORS:
@@ -424,7 +433,8 @@ class Coordinator:
         if failure.error_class == _REMOVED:
             notice = self._make_departure_notice(rank)
         elif is_expendable and not (was_removed or ends_run):
-            notice = ShowMessage("died", self._format_failed_start(rank, outcome, failure), "worker", rank)
+            kind = "died" if failure.error_class in ("WorkersLost", "NotBack") else "failed_start"
+            notice = ShowMessage(kind, self._format_failed_start(rank, outcome, failure), "worker", rank)
         else:
             notice = ShowMessage("died", what if ends_run else f"{what}; {outcome}", "worker", rank, ends_run)
         effects: list[Effect] = [notice, DropDeadWorker(rank), *self._allocate_pending_collectives()]

@@ -52,10 +52,11 @@ class ProcessEnded:
 @dataclass(frozen=True)
 class Placement:
     """The result of ``Starter.place``. ``job``: the user's job, with as many workers and server hosts as the machines
-    allow now."""
+    allow now. ``invited_ranks``: the workers whose machines leave the run if they cannot begin to train."""
 
     job: Job
     endpoints: ProxyEndpoints
+    invited_ranks: frozenset[int] = frozenset()
 
 
 class Starter(Protocol):

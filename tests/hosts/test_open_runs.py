@@ -18,6 +18,7 @@ import pytest
 from paceline.protocol.hosts.invitations import parse_invitation
 from paceline.starters.invitations.join_listener import EMBEDDINGS_REASON
 from tests.support import readme
+from tests.support.changed_torch import DELETE_PRIVATE_NAME, change_torch
 from tests.support.ddp.commands import Oracle
 from tests.support.ddp.commands import oracle as oracle
 from tests.support.ddp.gates import Gate
@@ -118,6 +119,7 @@ if os.uname().nodename == "host1":
         time.sleep(0.05)
     os.write(os.open("{shared}/starts", os.O_WRONLY | os.O_APPEND | os.O_CREAT), b"start")
 """
+FAIL_ON_GUEST = "assert __import__('os').uname().nodename != 'host1', 'broken here'"
 Start = Callable[..., Machines]
 
 
@@ -231,6 +233,45 @@ def test_failing_script_costs_only_the_joined_machine_which_may_try_again(start:
     machines.await_steps(0, 1)
     (machines.shared_directory / "end").touch()
     assert (running.end().code, joined.end().code, starts(machines)) == (0, 0, "011")
+
+
+@pytest.mark.slow
+def test_run_outlives_awaited_machine_that_fails_at_its_start(start: Start) -> None:
+    machines = start(2, [1])
+    (broken := machines.shared_directory / "broken-1").touch()
+    running = run_open(machines, "--min-hosts", "2", "--pace", "overlap:4", "--codec", "int8")
+    failed = join(machines, 1).end()
+    assert "pip install a_package_that_this_machine_lacks" in failed.err, failed.out + failed.err
+    machines.await_steps(0)
+    broken.unlink()
+    joined = join(machines, 1, "invitation-1")
+    machines.await_steps(0, 1)
+    (machines.shared_directory / "end").touch()
+    ended = running.end()
+    assert (ended.code, joined.end().code, starts(machines)) == (0, 0, "011")
+    assert re.findall("warning: (.*);", ended.out + ended.err) == ["worker 1 on host1 could not begin to train"]
+
+
+@pytest.mark.parametrize("fault", ["script", "private_name", "torch"])
+def test_rank_returns_from_awaited_machine_that_fails_at_its_start(start: Start, oracle: Oracle, fault: str) -> None:
+    machines = start(2, [1])
+    Gate(machines, "ddp_loop.py", step=10).open()
+    variables = {}
+    if fault == "script":
+        path = machines.disks[0] / "ddp_loop.py"
+        path.write_text(path.read_text().replace("\nimport torch\n", f"\nimport torch\n{FAIL_ON_GUEST}\n", 1))
+    else:
+        statement = "raise ImportError('a library is missing')" if fault == "torch" else DELETE_PRIVATE_NAME
+        variables = {"PYTHONPATH": change_torch(machines.shared_directory, statement)}
+    running = run_open(machines, "--workers", "2", "--min-hosts", "2", script="ddp_loop.py")
+    invite(machines, "invitation")
+    options = "--invitation", str(machines.shared_directory / "invitation"), "--yes"
+    assert "the run continues without it" in machines.paceline(1, "join", *options, **variables).end().err
+    ended = running.end()
+    assert ended.code == 0, ended.out + ended.err
+    cause = {"script": "broken here", "private_name": "_maybe_opt_step", "torch": "a library is missing"}[fault]
+    assert cause in ended.out + ended.err
+    assert_close(read_outcome(machines.disks[0]).ranks[0], oracle("ddp_loop.py", 2).ranks[0])
 
 
 @pytest.mark.parametrize("options", [["--pace", "auto"], ["--pace", "sync", "--balance"]], ids=["auto", "sync"])

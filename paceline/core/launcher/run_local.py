@@ -12,7 +12,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -84,6 +84,7 @@ def run_local(
     directory: Path | None = None,
     files: FileSnapshot | None = None,
     worker_hosts: Sequence[str] = (),
+    invited_ranks: Collection[int] = (),
 ) -> events.Summary:
     """Runs ``program`` with ``job.workers`` workers on this host, and blocks until all processes have ended.
 
@@ -92,6 +93,7 @@ def run_local(
     record. ``report_fd``: a pipe that tells the caller which remote processes connect. ``directory``: the run's
     directory, if the caller has created it. ``files``: the snapshot of the user's files, if the caller has taken it.
     ``worker_hosts``: the user's name for each remote worker's machine, by rank; "" for a free rank.
+    ``invited_ranks``: see ``Coordinator.mark_as_invited``.
 
     If the run fails, raises a PacelineError after all processes have ended, such as ScriptError with the user's
     traceback.
@@ -160,7 +162,7 @@ def run_local(
             reporter = RunReporter(job, config, directory, argv, records, documents)
         reporter.host_by_rank = {rank: host for rank, host in enumerate(worker_hosts[: job.worker_limit]) if host}
         descriptors = (run_state,) if payload is None else (run_state, payload)
-        launcher = Launcher(config, reporter, forkserver, channel, descriptors, interrupts)
+        launcher = Launcher(config, reporter, forkserver, channel, descriptors, interrupts, invited_ranks)
         failure = _run_launcher_thread(launcher, records, watch)
     if job.profile:
         merge_traces(directory)

@@ -181,6 +181,11 @@ class MemberTable(msgspec.Struct, frozen=True):
             return [*self.member_by_rank]
         return ranks if len(ranks) >= self.min_workers else [*active]
 
+    def select_invited_ranks(self, ranks: Collection[int]) -> frozenset[int]:
+        """Returns those of ``ranks`` that are on invited machines; none if the run cannot continue without them."""
+        invited = frozenset(rank for rank in ranks if self.member_by_rank[rank].invitation_id)
+        return invited if len(ranks) - len(invited) >= self.min_workers else frozenset()
+
     def renumbered(self, available: Collection[int], first: int | None = None) -> MemberTable:
         """Gives the lowest ranks to those that start, and among them to the machine ``first``. Call it only while no
         worker runs."""

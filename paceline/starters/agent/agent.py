@@ -257,6 +257,8 @@ class Agent:
 
     def _close(self) -> None:
         config = self._config
+        if self.was_removed:  # a worker that has failed is about to exit, and its last output says why
+            self._workers.processes.wait_for_exits(FINAL_FLUSH_TIMEOUT_S)
         self._workers.kill()
         if self._coordinator is not None:
             self._coordinator.flush_copies()
@@ -334,9 +336,6 @@ class Agent:
         threading.Thread(target=deliver_after_last_file, daemon=True).start()
 
     def _on_exit(self, exited: WorkerExited) -> None:
-        if self._config.member.invitation_id and exited.exit_code:
-            kill = f"worker {exited.rank} {exited.kill.description}\n" if exited.kill else ""
-            sys.stderr.write(f"{exited.last_output}\n{kill}")  # for ``paceline join``
         if self._coordinator is not None:
             self._coordinator.channel.send(exited)
         else:

@@ -115,7 +115,7 @@ class AgentStarter:
             tuple(member.name for member in members)[:: job.stages],
             reserve_file_port(config.listen_host, job, self._exit_stack) if has_other_hosts else 0,
         )
-        placement = Placement(job, endpoints)
+        placement = Placement(job, endpoints, frozenset(self._ranks.invited_ranks))
         self._tasks = TaskFactory(
             placement,
             self._list_host_ids(),
@@ -212,7 +212,7 @@ class AgentStarter:
         self._move_gate.on_record(record)
         if isinstance(record, Notice) and record.kind in ("join", "back") and record.role == "worker":
             self._trained_ranks.put(record.rank or 0)
-        elif isinstance(record, Notice) and record.subkind == "failed_after_move":
+        elif isinstance(record, Notice) and record.subkind in ("failed_start", "failed_after_move"):
             self._failed_ranks.put(record.rank or 0)  # its process is replaced before its exit is reported
 
     # --- processes ---
@@ -247,7 +247,7 @@ class AgentStarter:
         while not self._trained_ranks.empty():
             self._ranks.on_trained(self._trained_ranks.get())
         while not self._failed_ranks.empty():
-            self._ranks.on_failure(self._failed_ranks.get())
+            self._ranks.on_failed_start(self._failed_ranks.get())
         yield from self._take_ended_processes()
         if cluster.view.step_down_reason:
             return
@@ -298,6 +298,8 @@ class AgentStarter:
                 replace_file_atomically(directory / "config.toml", [text.encode()])
 
     def _request_due_starts(self) -> None:
+        if not self._cluster.is_table_current:  # a machine on which a worker has just failed may be leaving
+            return
         for process, due_time_s in list(self._due_time_s_by_process.items()):
             member = self._member_of(process)
             if time.monotonic() >= due_time_s and member is not None and member.is_connected and member.is_staying:
@@ -352,7 +354,7 @@ class AgentStarter:
         error = never_connected_error(str(process), ended.host_name, output)
         if ended.kill is not None:
             error = ended.kill.as_error(f"{ended.display_name} cannot start: it")
-        was_joining = process.role == "worker" and self._ranks.on_failure(process.rank)
+        was_joining = process.role == "worker" and self._ranks.on_failed_start(process.rank)
         is_needed = process.role == "server" or self._job.is_ddp_script or ended.host_name == table.leader.name
         is_first_start = not table.coordinator_id[1] and process.rank < self._job.workers
         if not was_joining and (is_needed or is_first_start):

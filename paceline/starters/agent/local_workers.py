@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -73,6 +74,9 @@ class LocalWorkers:
         if self._transfer_file:
             with suppress(OSError):
                 os.unlink(self._transfer_file)  # its last figures would be shown as a transfer that has stalled
+        if self._is_invited and exited.exit_code:
+            kill = f"worker {exited.rank} {exited.kill.description}\n" if exited.kill else ""
+            sys.stderr.write(f"{exited.last_output}\n{kill}")  # for ``paceline join``
         self._on_exit(exited)
 
     def save_optimizers(self) -> None:

@@ -32,6 +32,7 @@ class RankTracker:
         owners = cluster.table.member_by_rank
         # The ranks that are in the run, each with its machine as it was when the rank was added.
         self.member_by_rank = {rank: owners[rank] for rank in starting_ranks}
+        self.invited_ranks = set(cluster.table.select_invited_ranks(starting_ranks))  # until they move or are dropped
         self.moved_ranks = set[int]()
         self._starting_ranks = set[int]()  # that have moved, and not trained since
         self._unconfirmed_ranks = set[int]()  # that the launcher has yet to add
@@ -52,6 +53,11 @@ class RankTracker:
         if rank in self._untrained_ranks:
             self._untrained_ranks.remove(rank)
             self._cluster.send(ActivateMember(self.member_by_rank[rank].id))
+
+    def on_failed_start(self, rank: int) -> bool:
+        """Like ``on_failure``, for a worker that is known not to have trained."""
+        self._untrained_ranks |= self.invited_ranks & {rank}
+        return self.on_failure(rank)
 
     def on_failure(self, rank: int) -> bool:
         """Removes the rank's machine if it is a newcomer, and returns True then."""
@@ -101,7 +107,7 @@ class RankTracker:
         if rank in self._leaving_ranks:
             del self._rejoin_time_s_by_rank[rank]
             self._cluster.send(FreeRank(owner.id, rank))
-        for ranks in (self._unconfirmed_ranks, self._untrained_ranks, self._leaving_ranks):
+        for ranks in (self._unconfirmed_ranks, self._untrained_ranks, self._leaving_ranks, self.invited_ranks):
             ranks.discard(rank)
 
     def _move(self, rank: int, owner: Member, launcher: LauncherClient) -> None:
@@ -113,6 +119,7 @@ class RankTracker:
         reason = "" if self._cluster.table[former.id].is_lost else f"worker {rank} starts again on {owner.name}"
         if launcher.try_request(messages.HostStatusChanged(rank, former.name, is_reconnected=False, reason=reason)):
             self.member_by_rank[rank] = owner
+            self.invited_ranks.discard(rank)
             self.moved_ranks.add(rank)
             self._starting_ranks.add(rank)
             has_other_ranks = any(each.id == owner.id for other, each in self.member_by_rank.items() if other != rank)

@@ -45,6 +45,7 @@ class ProcessTracker:
     def __init__(self, on_exit: Callable[[WorkerExited], None]) -> None:
         self._on_exit = on_exit
         self._process_by_rank = dict[int, TrackedProcess]()
+        self._thread_by_rank = dict[int, threading.Thread]()
 
     def __contains__(self, rank: int) -> bool:
         return rank in self._process_by_rank
@@ -53,7 +54,14 @@ class ProcessTracker:
         self.kill(rank)
         self._process_by_rank[rank] = process
         arguments = rank, attempt, process, count_oom_kills()
-        threading.Thread(target=self._wait_and_report_exit, args=arguments, daemon=True).start()
+        self._thread_by_rank[rank] = threading.Thread(target=self._wait_and_report_exit, args=arguments, daemon=True)
+        self._thread_by_rank[rank].start()
+
+    def wait_for_exits(self, timeout_s: float) -> None:
+        """Blocks until all processes have exited and ``on_exit`` has returned, or until the timeout."""
+        deadline_s = time.monotonic() + timeout_s
+        for thread in self._thread_by_rank.values():
+            thread.join(max(deadline_s - time.monotonic(), 0.0))
 
     def kill(self, *ranks: int) -> None:
         for rank in ranks or tuple(self._process_by_rank):

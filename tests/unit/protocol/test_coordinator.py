@@ -546,6 +546,24 @@ def test_moved_rank_may_fail_once_before_it_trains() -> None:
     assert single_abort(effects(coordinator, added(1), *failed(1))).failure == SCRIPT_FAILURE
 
 
+@pytest.mark.parametrize(("has_fixed_ranks", "kind"), [(False, "failed_start"), (True, "failed_after_move")])
+def test_invited_worker_ends_run_by_its_failure_only_once_it_has_trained(has_fixed_ranks: bool, kind: str) -> None:
+    starting, trained = (Coordinator(2, 0, has_fixed_ranks=has_fixed_ranks, restarts=1) for _ in range(2))
+    for coordinator in (starting, trained):
+        coordinator.mark_as_invited(1, "desk")
+    warning, _ = effects(starting, *failed(1))
+    assert (warning.kind, starting.is_ending) == (kind, False)
+    assert warning.text.startswith("warning: worker 1 on desk could not begin to train")
+    assert single_abort(effects(trained, steps(1), steps(1), *failed(1, EXIT_FAILURE))).failure == EXIT_FAILURE
+
+
+def test_invited_worker_that_asks_for_other_options_restarts_run() -> None:
+    coordinator = Coordinator(2, 0, restarts=1, has_fixed_ranks=True)
+    coordinator.mark_as_invited(1, "desk")
+    failure = messages.ProcessFailed("ConfigError", "FSDP", required_options={"process_groups": "torch"})
+    assert single_abort(effects(coordinator, *failed(1, failure))).failure == failure
+
+
 PLANNED_MOVE = messages.HostStatusChanged(1, "laptop", is_reconnected=False, reason="worker 1 starts again on desk")
 
 
