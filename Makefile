@@ -1,6 +1,8 @@
 # Every target but `help` and `clean` first makes .venv, once: `setup` and `demo` with what training needs, the others
 # with the tools for tests, types and lint too.
 # PYTHON chooses the interpreter that .venv is made with; ARGS goes to the command of demo, test and bench.
+# .venv has the versions of constraints.txt. `newest`, `acceptance` and `groups` use a second environment, with the
+# versions that users get today.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -14,6 +16,9 @@ BIN := .venv/bin
 TRAINS := .venv/.trains
 READY := .venv/.ready
 LIBRARIES := .venv/.libraries
+NEWEST := .cache/newest
+NEWEST_PYTHON_VERSION := 3.14
+NEWEST_READY := $(NEWEST)/.ready
 S3_SERVER := .cache/seaweedfs
 KUBERNETES := .cache/kubernetes
 
@@ -38,7 +43,10 @@ INSTALL_RAY = $(BIN)/python -c 'import importlib.util, sys; sys.exit(not importl
 CORES = $$(env -u OMP_NUM_THREADS nproc)
 
 # Two processes more than cores: tests that start processes wait for half of their time.
-PYTEST = $(BIN)/python -m pytest --numprocesses $$(($(CORES) + 2)) --dist worksteal
+PYTEST_OPTIONS = --numprocesses $$(($(CORES) + 2)) --dist worksteal
+PYTEST = $(BIN)/python -m pytest $(PYTEST_OPTIONS)
+# Warnings are no errors there: new libraries deprecate functions that others still call.
+NEWEST_PYTEST = $(NEWEST)/bin/python -m pytest $(PYTEST_OPTIONS) -W default --disable-warnings
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_ROOT_USER_ACTION := ignore
@@ -73,8 +81,8 @@ hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, 
 	@$(PYTEST) --numprocesses $(CORES) -m ci $(HOST_TESTS) $(ARGS)
 
 # Four at a time on any machine, since their steps mostly wait. The longest are collected first.
-acceptance: $(LIBRARIES) ## the real commands with default options, on one to five virtual machines (root, sshd, nft)
-	@$(PYTEST) --numprocesses 4 --no-fork-server -m "" tests/acceptance $(ARGS)
+acceptance: $(NEWEST_READY) ## the real commands with default options, on one to five virtual machines (root, sshd, nft)
+	@$(NEWEST_PYTEST) --numprocesses 4 --no-fork-server -m "" tests/acceptance $(ARGS)
 
 combinations: $(READY) ## every pair of a kind of script, a pace, hosts, a loop and a fault; several hosts need root
 	@$(PYTEST) --numprocesses $(CORES) -m "" tests/combinations $(ARGS)
@@ -89,7 +97,6 @@ MAKE_OVERLAY = $(BIN)/python -m venv --clear --without-pip $(1); \
 	$(BIN)/python -c 'import os, sys; print(os.getcwd(), *(p for p in sys.path if p.endswith("site-packages")), sep="\n")' \
 	  > "$$(echo $(1)/lib/python*/site-packages)/pinned.pth"
 TRACKERS := .cache/trackers
-NEWEST := .cache/newest
 PROGRAMS := .cache/programs
 
 # Not in .venv, where Transformers and PEFT would import bitsandbytes and torchao in every test. The last two packages
@@ -107,12 +114,13 @@ trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflo
 	@$(TRACKERS)/bin/python -m pip install -qq --no-compile -c constraints.txt -e '.[test-trackers]'
 	@$(TRACKERS)/bin/python -m pytest -m trackers tests/unit/report/test_trackers.py $(ARGS)
 
-newest: $(LIBRARIES) ## unchanged scripts with the newest Transformers, Accelerate and Lightning, if newer than the pinned
-	@$(call MAKE_OVERLAY,$(NEWEST))
-	@$(NEWEST)/bin/python -m pip install -qq --upgrade -c <(grep '^torch==' constraints.txt) transformers accelerate lightning
-	@if ls $(NEWEST)/lib/python*/site-packages | grep dist-info; then \
-	  $(NEWEST)/bin/python -m pytest --numprocesses 2 -m slow tests/process/ddp $(ARGS); \
-	else echo "the pinned versions are the newest"; fi
+# The tests that depend most on the version of Python, of PyTorch or of a library.
+OF_VERSIONS = tests/unit/core/interpreter tests/unit/core/patches tests/unit/core/variables \
+  tests/project/test_library_names.py tests/process/test_torch_contracts.py tests/process/test_installed_patches.py \
+  tests/process/test_resume.py tests/process/test_kills.py tests/process/ddp/test_ddp_kills.py
+
+newest: $(NEWEST_READY) ## the tests of the interpreter, the patches and restarts, with the newest Python, PyTorch and libraries
+	@$(NEWEST_PYTEST) -m "ci or not long" $(or $(ARGS),$(OF_VERSIONS))
 
 versions: $(READY) ## tests/unit, tests/jobs and a demo with the oldest and the newest Python and PyTorch (needs conda)
 	@$(BIN)/python -m tests.versions $(ARGS)
@@ -142,8 +150,8 @@ simulate: $(READY) ## N simulated schedules of faults (10000), and ELECTIONS of 
 OF_SYNC = sync clipping accumulation parameter_edits several_models frozen script_features \
   custom_optimizers average_buffers sums after_stop paces_end
 
-groups: $(READY) ## the tests of pace sync with gradients that torch's process groups average (gloo)
-	@TEST_GROUPS=gloo $(PYTEST) -m "(ci or not long) and not shared_memory" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
+groups: $(NEWEST_READY) ## the tests of pace sync with gradients that torch's process groups average (gloo)
+	@TEST_GROUPS=gloo $(NEWEST_PYTEST) -m "(ci or not long) and not shared_memory" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
 
 # The tests of whole processes that need nothing which only Linux has.
 PORTABLE = run resume kills deaths one_hash interrupt errors input_prompts launch scale leases sums paces hangs \
@@ -223,4 +231,23 @@ $(LIBRARIES): $(READY)
 	  >/dev/null || echo "SeaweedFS could not be installed with micromamba: the tests with an S3 server skip"
 	@[ -x $(KUBERNETES)/bin/kube-apiserver ] || micromamba create -qy -p "$$PWD/$(KUBERNETES)" --override-channels -c conda-forge \
 	  kubernetes-server=1.34 etcd >/dev/null || echo "Kubernetes could not be installed with micromamba: its tests skip"
+	@touch $@
+
+# Made again on each day of use. Only conda-forge has every Python for every Linux, and uv is minutes faster than pip.
+ifneq ($(shell find $(NEWEST_READY) -mtime +0 2>/dev/null),)
+.PHONY: $(NEWEST_READY)
+endif
+$(NEWEST_READY): pyproject.toml requirements-newest.txt hatch_build.py $(wildcard paceline/*.h paceline/*/*/*.[ch])
+	@if ! command -v micromamba >/dev/null; then \
+	  echo "error: there is no micromamba here" >&2; \
+	  echo "why:   it installs Python $(NEWEST_PYTHON_VERSION), for the tests with the newest versions" >&2; \
+	  echo "fix:   install micromamba, as mamba.readthedocs.io describes" >&2; \
+	  exit 1; \
+	fi
+	@echo "installing Python $(NEWEST_PYTHON_VERSION) and the newest PyTorch, Transformers and Lightning into $(NEWEST): 3 GB"
+	@rm -rf $(NEWEST) $(NEWEST)-python
+	@micromamba create -qy -p "$$PWD/$(NEWEST)-python" --override-channels -c conda-forge \
+	  python=$(NEWEST_PYTHON_VERSION) uv >/dev/null
+	@$(NEWEST)-python/bin/python -m venv $(NEWEST)
+	@$(NEWEST)-python/bin/uv pip install --quiet --system-certs --python $(NEWEST) -r requirements-newest.txt
 	@touch $@

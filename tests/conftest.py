@@ -63,7 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    os.environ[rotation.VARIABLE] = str(rotation.rotation())  # the same in all test processes, even if the file changes
+    os.environ[rotation.VARIABLE] = str(rotation.rotation())  # the same in all test processes, even after a commit
     if not config.option.no_fork_server:
         fork_server.install()
 

@@ -1,15 +1,16 @@
 """Decides which test cases `make test` runs, which CI always adds, and which CI runs in rotation.
 
 The first two sets depend only on the tests' markers. All other cases are divided into groups by a hash of their names,
-and the number in tests/rotation.txt selects a group. So a fix runs the same cases as the commit that failed.
+and the number of commits in the history selects a group. TEST_ROTATION selects the group of another commit.
 
-    python -m tests.support.rotation    # prints the arguments of the `make` that ends CI at this commit
+    python -m tests.support.rotation    # prints the number, and the arguments of the `make` that ends CI
 """
 
 from __future__ import annotations
 
 import math
 import os
+import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum, auto
 from hashlib import sha256
@@ -33,7 +34,6 @@ class Tier(StrEnum):
 
 
 VARIABLE = "TEST_ROTATION"
-NUMBER_FILE = ROOT / "tests" / "rotation.txt"
 NUM_GROUPS = {Tier.SAMPLED: 8, Tier.LONG: 100, Tier.LONG_HOSTS: 50}
 MAX_CASES = {Tier.LONG: 30, Tier.LONG_HOSTS: 4}  # in one run of CI; the cases of a larger group take turns
 # CI runs one of these. Their number shares no factor with --one-in, or some groups would never be selected.
@@ -43,10 +43,14 @@ _HOSTS = ("tests/hosts/", "tests/systems/", "tests/starters/", "tests/thresholds
 
 
 def rotation() -> int:
-    """Returns the number in TEST_ROTATION, or else the committed one."""
-    value = os.environ.get(VARIABLE) or NUMBER_FILE.read_text().strip()
+    """Returns the number in TEST_ROTATION, or else the number of commits up to this one; 0 without git's history."""
+    count_commits = "git rev-list --count HEAD || echo 0"
+    value = (
+        os.environ.get(VARIABLE)
+        or subprocess.run(count_commits, shell=True, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+    )
     if not value.isdecimal():
-        raise pytest.UsageError(f"{VARIABLE} and {NUMBER_FILE.name} must hold a number, not {value!r}")
+        raise pytest.UsageError(f"{VARIABLE} must hold a number, not {value!r}")
     return int(value)
 
 
@@ -122,4 +126,4 @@ def _hash(case: str) -> int:
 
 
 if __name__ == "__main__":
-    print(TARGETS[rotation() % len(TARGETS)])
+    print(rotation(), TARGETS[rotation() % len(TARGETS)])
