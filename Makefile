@@ -120,7 +120,7 @@ OF_VERSIONS = tests/unit/core/interpreter tests/unit/core/patches tests/unit/cor
   tests/process/test_resume.py tests/process/test_kills.py tests/process/ddp/test_ddp_kills.py
 
 newest: $(NEWEST_READY) ## the tests of the interpreter, the patches and restarts, with the newest Python, PyTorch and libraries
-	@$(NEWEST_PYTEST) -m "ci or not long" $(or $(ARGS),$(OF_VERSIONS))
+	@$(NEWEST_PYTEST) -m "not long or (ci and not rotating)" $(or $(ARGS),$(OF_VERSIONS))
 
 versions: $(READY) ## tests/unit, tests/jobs and a demo with the oldest and the newest Python and PyTorch (needs conda)
 	@$(BIN)/python -m tests.versions $(ARGS)

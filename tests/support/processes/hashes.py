@@ -73,7 +73,8 @@ class Noisy(Dataset):
 torch.manual_seed(0)  # torchrun sets no seed before the script
 inputs = torch.randn(SAMPLES, 8)
 labels = (inputs[:, :3].sum(1) > 0).long()
-loader = DataLoader(Noisy(), batch_size=4, shuffle=True, num_workers=2 if "processes" in kind else 0)
+processes = dict(num_workers=2, multiprocessing_context="fork") if "processes" in kind else dict()
+loader = DataLoader(Noisy(), batch_size=4, shuffle=True, **processes)
 checks = DataLoader(TensorDataset(inputs, labels), batch_size=64)
 model = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Dropout(0.2), nn.Linear(64, 2))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)

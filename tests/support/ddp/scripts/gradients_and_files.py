@@ -41,7 +41,9 @@ dist.init_process_group("gloo")
 torch.manual_seed(rank := dist.get_rank())
 model = DistributedDataParallel(torch.nn.Linear(4, 1, dtype=torch.float64))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-loader = DataLoader(Noisy(), batch_size=2, sampler=DistributedSampler(Noisy()), num_workers=2)
+loader = DataLoader(
+    Noisy(), batch_size=2, sampler=DistributedSampler(Noisy()), num_workers=2, multiprocessing_context="fork"
+)
 gathered, norms, step = [], [], 0
 if "hidden" not in sys.argv:
     Path(f"logging_{rank}.py").write_text("def norm(model):\n    return model.module.weight.grad.norm().item()\n")
