@@ -169,7 +169,7 @@ def test_nccl_store_file_stays_until_group_is_closed(tmp_path: Path, monkeypatch
 
     def nccl(store: Any, rank: int, size: int, options: Any) -> Any:
         store.set("address", "of rank 0")
-        return SimpleNamespace(store=store, allreduce=lambda tensors: done, abort=lambda: None)
+        return SimpleNamespace(store=store, allreduce=lambda tensors: done, abort=lambda: None, set_timeout=id)
 
     vars(nccl)["Options"] = lambda: SimpleNamespace(config=SimpleNamespace())
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", nccl, raising=False)
@@ -180,6 +180,32 @@ def test_nccl_store_file_stays_until_group_is_closed(tmp_path: Path, monkeypatch
     assert len(list(tmp_path.iterdir())) == 1
     groups.close_groups()
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("setter", ["_set_default_timeout", "set_timeout"], ids=["torch 2.13", "torch 2.16"])
+def test_nccl_timeout_is_short_only_while_group_connects(
+    setter: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts_s = []
+
+    def nccl(store: Any, rank: int, size: int, options: Any) -> Any:
+        return SimpleNamespace(
+            allreduce=lambda tensors: timeouts_s.append(options._timeout.total_seconds()),
+            **{setter: lambda timeout: setattr(options, "_timeout", timeout)},
+        )
+
+    vars(nccl)["Options"] = lambda: SimpleNamespace(config=SimpleNamespace())
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", nccl, raising=False)
+    monkeypatch.setattr(os, "environ", {})
+    group = ProcessGroups("nccl", tmp_path / "group", 0).get_or_create_group((0, 1), "both", lambda: True)
+    group.start_all_reduce([torch.ones(1)] * 3)
+    assert timeouts_s == [30, 86400, 86400]
+
+
+def test_torch_without_nccl_averages_in_shared_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PACELINE_GROUPS", "")
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: False)
+    assert choose_backend(2, 2) == ReduceBackend("", "no NCCL: torch is built without it")
 
 
 def test_worker_exits_if_nccl_close_hangs(
@@ -229,4 +255,5 @@ def test_backend_choice_has_reason(
     asked: str, workers: int, gpus: int, blocker: str, way: ReduceBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PACELINE_GROUPS", asked)
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
     assert choose_backend(workers, gpus, blocker) == way

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from threading import Timer
 from typing import Any, NamedTuple
@@ -27,6 +28,7 @@ _closed_busy_groups: list[_GroupHandle] = []  # closed gloo groups, kept alive u
 BACKENDS = ("gloo", "nccl")
 _GLOO_CONNECT_TIMEOUT_S = 10.0
 _NCCL_CONNECT_TIMEOUT_S = 30  # time limit in seconds to create an NCCL group; long, since NCCL first loads its kernels
+_NCCL_COLLECTIVE_TIMEOUT = timedelta(days=1)  # in effect none: the group is aborted when a worker dies
 _NCCL_HANG_TIMEOUT_S = 60  # a worker kills itself if creating or closing an NCCL group takes longer than this
 # Time limit in seconds for gloo's collectives: they cannot be aborted, and a dead worker may never answer.
 _GLOO_COLLECTIVE_TIMEOUT_S = 1800.0
@@ -100,20 +102,25 @@ def choose_backend(num_workers: int, num_gpus: int, unusable_reason: str = "") -
                 fix="PACELINE_GROUPS=off, or fewer workers: --workers N",
             )
         unusable_reason = f"{num_gpus} GPU{'s' * (num_gpus > 1)} for {num_workers} workers"
+    if not unusable_reason and requested != "gloo" and not distributed.is_nccl_available():  # as on Windows
+        unusable_reason = "torch is built without it"
     if unusable_reason:
         return ReduceBackend("", f"no {'gloo' if requested == 'gloo' else 'NCCL'}: {unusable_reason}")
     return ReduceBackend(requested or "nccl")
 
 
 class _GroupHandle:
-    def __init__(self, process_group: Any) -> None:
+    def __init__(self, process_group: Any, after_connect: Callable[[], None] = lambda: None) -> None:
         self.process_group = process_group
+        self._after_connect = after_connect
         self.pending_works: list[Any] = []  # collectives that were started, and not waited for
         self.is_connected = False  # True after the first collective, in which NCCL connects the group's members
 
     def start_all_reduce(self, tensors: Iterable[torch.Tensor]) -> None:
         for tensor in tensors:
             self.pending_works.append(self.process_group.allreduce([tensor]))
+            if not self.is_connected:
+                self._after_connect()
             self.is_connected = True
 
     @property
@@ -153,19 +160,19 @@ class ProcessGroups:
             store = distributed.FileStore(str(path), len(members))
             store.set_timeout(timedelta(seconds=_NCCL_CONNECT_TIMEOUT_S))
             create = self._create_nccl_group if self._backend == "nccl" else self._create_gloo_group
-            self._group_by_name[name] = _GroupHandle(create(store, members.index(self._rank), len(members)))
+            self._group_by_name[name] = create(store, members.index(self._rank), len(members))
         return self._group_by_name[name]
 
-    def _create_gloo_group(self, store: Any, rank: int, size: int) -> Any:
+    def _create_gloo_group(self, store: Any, rank: int, size: int) -> _GroupHandle:
         self._gloo_device = self._gloo_device or distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")
         options = distributed.ProcessGroupGloo._Options()
         options._devices = [self._gloo_device]
         options._timeout = timedelta(seconds=_GLOO_CONNECT_TIMEOUT_S)
         process_group = distributed.ProcessGroupGloo(store, rank, size, options)
         process_group._set_default_timeout(timedelta(seconds=_GLOO_COLLECTIVE_TIMEOUT_S))
-        return process_group
+        return _GroupHandle(process_group)
 
-    def _create_nccl_group(self, store: Any, rank: int, size: int) -> Any:
+    def _create_nccl_group(self, store: Any, rank: int, size: int) -> _GroupHandle:
         for name, value in _NCCL_ENV_DEFAULTS.items():
             os.environ.setdefault(name, value)
         options = distributed.ProcessGroupNCCL.Options()
@@ -173,8 +180,11 @@ class ProcessGroups:
         # torch may hang in this mode, because two threads ask NCCL for errors at the same time (pytorch#169484).
         if torch.__version__ >= "2.11":
             options.config.blocking = 0
-        options._timeout = timedelta(days=1)  # in effect no timeout: the group is aborted when a worker dies
-        return distributed.ProcessGroupNCCL(store, rank, size, options)
+        # torch 2.16 connects within this timeout, and torch 2.13 within TORCH_NCCL_NONBLOCKING_TIMEOUT.
+        options._timeout = timedelta(seconds=_NCCL_CONNECT_TIMEOUT_S)
+        process_group = distributed.ProcessGroupNCCL(store, rank, size, options)
+        set_timeout = getattr(process_group, "_set_default_timeout", None) or process_group.set_timeout
+        return _GroupHandle(process_group, partial(set_timeout, _NCCL_COLLECTIVE_TIMEOUT))
 
     def start_all_reduce(self, name: str, tensor: torch.Tensor) -> None:
         """Starts an in-place all-reduce (sum) of the tensor, and returns at once. ``all_reduce`` waits for the

@@ -23,6 +23,11 @@ from paceline.system.system_calls import memfd_create
 _CONNECT_TIMEOUT = timedelta(seconds=30)
 _HOSTNAME_WARNING = b"The hostname of the client socket cannot be retrieved"
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+_LOST_RANK_TEXTS = (
+    "gloo/transport",  # the source file that raises the error
+    "ncclRemoteError",  # torch 2.13 names NCCL's result code
+    "remote process exited or there was a network error",  # torch 2.16 has only NCCL's text for that code
+)
 
 
 def bind_groups_to_network(job: Job, local_address: str, *, num_hosts: int) -> str:
@@ -99,12 +104,9 @@ def redirect_rendezvous(store: TCPStore) -> None:
 
 
 def is_connection_error(error: BaseException | None) -> bool:
-    """True if a lost rank has caused the error. In torch 2.13, gloo raises a RuntimeError that names its source,
-    and the error of NCCL names its result code."""
+    """True if a lost rank has caused the error. Only the text tells that for gloo and NCCL."""
     while error is not None:
-        if isinstance(error, dist.DistNetworkError) or "gloo/transport" in str(error):
-            return True
-        if isinstance(error, dist.DistBackendError) and "ncclRemoteError" in str(error):
+        if isinstance(error, dist.DistNetworkError) or any(text in str(error) for text in _LOST_RANK_TEXTS):
             return True
         error = error.__cause__
     return False

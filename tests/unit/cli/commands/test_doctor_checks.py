@@ -70,6 +70,7 @@ def test_failed_check_does_not_hide_other_results(tmp_path: Path) -> None:
 def test_gpus_are_listed_with_gradient_backend(asked: str, expected: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda number: f"GPU {number}")
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
     monkeypatch.setenv("PACELINE_GROUPS", asked)
     assert _check_gpus() == (f"GPU 0, GPU 1; --pace sync averages gradients {expected}", "")
 

@@ -20,9 +20,17 @@ def test_only_hostname_warning_leaves_stderr(capfd: pytest.CaptureFixture[str]) 
     assert (logged, capfd.readouterr().err) == ([WARNING], "before\nafter\nlater\n")
 
 
-@pytest.mark.parametrize(("code", "expected"), [("ncclRemoteError", True), ("ncclInvalidUsage", False)])
-def test_only_remote_error_of_nccl_counts_as_lost_rank(code, expected):
-    assert group_store.is_connection_error(DistBackendError(f"NCCL error in: a.cpp:1\n{code}: ...")) is expected
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (DistBackendError("NCCL error in: a.cpp:1\nncclRemoteError: ..."), True),
+        (DistBackendError("NCCL error in: a.cpp:1\nncclInvalidUsage: ..."), False),
+        (RuntimeError("NCCL Async Error: remote process exited or there was a network error \nNCCL Last Error:"), True),
+        (RuntimeError("NCCL AllReduce failed: invalid usage \nNCCL Last Error:"), False),
+    ],
+)
+def test_only_remote_error_of_nccl_counts_as_lost_rank(error, expected):
+    assert group_store.is_connection_error(error) is expected
 
 
 def test_gloo_and_nccl_get_same_interface_on_several_machines(monkeypatch):
