@@ -15,12 +15,13 @@ def dense_or_sparse_values(gradient: Any) -> torch.Tensor:
 
 
 def per_tensor_norms(tensors: Sequence[torch.Tensor], norm_type: float) -> torch.Tensor:
-    """Returns each tensor's norm. The tensors may have several dtypes and devices."""
+    """Returns each tensor's norm, as float64 on the CPU, since Apple's GPU has no float64. The tensors may have
+    several dtypes and devices. Waits for the devices."""
     with torch.no_grad():
         norms: Sequence[torch.Tensor] = torch._foreach_norm(list(tensors), norm_type)
-    if len({(norm.device, norm.dtype) for norm in norms}) > 1:
-        norms = [norm.to(norms[0].device, torch.float64) for norm in norms]
-    return torch.stack(list(norms)).to(torch.float64)
+    if len({norm.device for norm in norms}) > 1:
+        norms = [norm.cpu() for norm in norms]
+    return torch.stack(list(norms)).cpu().double()
 
 
 def total_norm(tensors: Sequence[torch.Tensor], norm_type: float) -> float:

@@ -304,7 +304,7 @@ class ParameterReplica:
 
     def parameter_norms(self) -> list[float]:
         with torch.no_grad():
-            return per_tensor_norms(self.parameters, 2.0).cpu().tolist()
+            return per_tensor_norms(self.parameters, 2.0).tolist()
 
     def apply_parameter_edits(self, edits: ManualParamEdits) -> None:
         """Overwrites this worker's parameters with those that another worker's script has changed."""

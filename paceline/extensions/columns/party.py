@@ -21,6 +21,7 @@ import msgspec
 import torch
 from torch import Tensor, nn, optim
 
+from paceline.core.exchange.norms import total_norm
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name
 from paceline.core.params.packing import TensorsByKey, pack, unpack
@@ -336,10 +337,7 @@ class PartyTrainer:
     def _averaged_gradient_norm(self, norm: party_messages.GradientNormRequest) -> float:
         pairs = zip(self._average_gradients(norm.gradient_weights), norm.param_mask, strict=True)
         gradients = [g.coalesce().values() if g.is_sparse else g for g, chosen in pairs if g is not None and chosen]
-        norms = [
-            float(torch.linalg.vector_norm(gradient, norm.norm_type, dtype=torch.float64)) for gradient in gradients
-        ]
-        return float(torch.linalg.vector_norm(torch.tensor([0.0, *norms], dtype=torch.float64), norm.norm_type))
+        return total_norm([gradient.cpu().double() for gradient in gradients], norm.norm_type)
 
     def _make_optimizer(self, config: party_messages.PartyOptimizerConfig) -> None:
         """Creates the optimizer for the sub-model's parameters, with the class and hyperparameters of the optimizer in
