@@ -235,7 +235,7 @@ class ScriptState:
             restore_moved_cuda_rngs([state.numpy().tobytes() for state in rng_states["cuda"]], moved)
 
     def _model_devices(self) -> tuple[str, ...]:
-        if not torch.cuda.is_initialized():  # only CUDA's generators are saved
+        if not torch.cuda.is_initialized():  # only CUDA has several GPUs, between which a generator's state may move
             return ()
         return accelerator_names(parameter for model in self.models for parameter in model.parameters())
 
@@ -336,13 +336,16 @@ def load_random_states(states: dict[str, Any]) -> None:
     if states["cuda"] and torch.cuda.is_available():
         for device, state in enumerate(states["cuda"][: torch.cuda.device_count()]):  # this host may have fewer GPUs
             torch.cuda.set_rng_state(state, device)
+    if "mps" in states and torch.backends.mps.is_built():
+        torch.mps.set_rng_state(states["mps"])
 
 
 def get_random_states() -> dict[str, Any]:
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_available() and torch.cuda.is_initialized() else []
     name, keys, *rest = np.random.get_state()
     numpy = (name, np.asarray(keys, dtype=np.int64), *rest)
-    return {"python": random.getstate(), "numpy": numpy, "torch": torch.get_rng_state(), "cuda": cuda}
+    mps = {"mps": torch.mps.get_rng_state()} if torch.backends.mps.is_built() else {}
+    return {"python": random.getstate(), "numpy": numpy, "torch": torch.get_rng_state(), "cuda": cuda, **mps}
 
 
 def _format_class_names(class_names: Sequence[str]) -> str:

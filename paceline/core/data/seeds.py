@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from paceline.core.params.gpu_rngs import gpu_rngs
+
 T = TypeVar("T")
 # Offset between derived seeds. It is large, so they do not collide if a script uses seeds 42, 43, ...
 _SEED_STRIDE = 0x9E3779B97F4A7C15
@@ -30,9 +32,10 @@ def seed_stream(seed: int, stream: int) -> None:
     torch.default_generator.manual_seed(stream_seed)
     random.seed(stream_seed)
     np.random.seed(stream_seed % 2**32)
-    for device in (torch.cuda, torch.xpu):
-        if device.is_initialized():
-            device.manual_seed_all(stream_seed)
+    for generator in gpu_rngs():
+        generator.manual_seed(stream_seed)
+    if torch.xpu.is_initialized():
+        torch.xpu.manual_seed_all(stream_seed)
 
 
 class PerRankSeeder:

@@ -6,6 +6,8 @@ from typing import Any
 
 import torch
 
+from paceline.core.params.gpu_rngs import gpu_rngs, preserve_torch_rngs
+
 
 def make_device_optimizer_class(device: torch.device, optimizer_class: Any) -> type:
     """Returns a subclass that updates CPU parameters through copies on ``device``. Its state stays on the device."""
@@ -15,9 +17,9 @@ def make_device_optimizer_class(device: torch.device, optimizer_class: Any) -> t
         for tensor, copy in copies.items():
             copy.grad = None if tensor.grad is None else tensor.grad.to(device)
         _replace_parameters(self, copies)
-        with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
-            if device.type == "cuda":  # trials are compared with each other, and seed only the CPU's generator
-                torch.cuda.default_generators[device.index].manual_seed(0)
+        with preserve_torch_rngs():
+            for generator in gpu_rngs():  # trials are compared with each other, and seed only the CPU's generator
+                generator.manual_seed(0)
             optimizer_class.step(self)
         _replace_parameters(self, {copy: tensor for tensor, copy in copies.items()})
         for tensor, copy in copies.items():

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, optim
 
 from paceline.core.params import optimizers, step_collectives
+from paceline.core.params.gpu_rngs import preserve_torch_rngs
 from paceline.core.params.optimizer_family import copy_settings
 from paceline.errors import ConfigError
 
@@ -81,8 +82,7 @@ def _run_trial(optimizer: optim.Optimizer, *, passes_closure: bool) -> Tensor:
         losses.append(compute_trial_gradients(clone))
         return losses[0]
 
-    device = _stack_weights(clone).device
-    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+    with preserve_torch_rngs():
         for _ in range(_NUM_STEPS):
             if passes_closure:
                 clone.step(closure=partial(closure, []))  # type: ignore[arg-type]

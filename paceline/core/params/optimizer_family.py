@@ -17,6 +17,7 @@ import torch
 from torch import optim
 
 from paceline.core.params import optimizers, step_collectives
+from paceline.core.params.gpu_rngs import preserve_torch_rngs
 from paceline.protocol.lr_scaling import OptimizerFamily
 
 _FAMILY_BY_CLASS: dict[type, OptimizerFamily] = {
@@ -96,7 +97,7 @@ def _run_trial(
         for group, weight in zip(optimizer.param_groups, weights, strict=True)
     ]
     clone = optimizers.clone_optimizer(copy_settings(vars(optimizer)), type(optimizer), groups)
-    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+    with preserve_torch_rngs():
         for step in range(num_steps):
             before = torch.stack(weights).detach()
             for weight in weights:

@@ -9,14 +9,15 @@ import msgspec
 import numpy as np
 import torch
 
+from paceline.core.params.gpu_rngs import gpu_rngs
+
 RNG_TYPES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NUM_CPU_RNGS = 3  # ``global_rngs`` lists these before the GPUs' generators
 
 
 def global_rngs() -> list[Any]:
     """Returns the generators behind ``random.random``, ``np.random.rand`` and ``torch.rand``."""
-    cuda_generators = torch.cuda.default_generators if torch.cuda.is_initialized() else ()
-    return [random.random.__self__, np.random.rand.__self__, torch.default_generator, *cuda_generators]  # type: ignore[attr-defined]
+    return [random.random.__self__, np.random.rand.__self__, torch.default_generator, *gpu_rngs()]  # type: ignore[attr-defined]
 
 
 def global_rng_states() -> list[bytes]:
@@ -35,9 +36,11 @@ def get_rng_state(generator: Any) -> bytes:
 
 
 def set_rng_state(generator: Any, state: bytes) -> None:
+    """Skips the state of another type of device, which has another size: a rank may move from a Mac to a PC."""
     match generator:
         case torch.Generator():
-            generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+            if len(state) == len(generator.get_state()):
+                generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
         case random.Random():
             version, words, gauss = msgspec.msgpack.decode(state)
             generator.setstate((version, tuple(words), gauss))

@@ -382,6 +382,8 @@ def _is_plain_data_node(value: DescribedValue) -> bool:
 def _available_device(name: str) -> torch.device:
     """Returns the device for a tensor saved on device ``name``. The restarted worker may have another GPU, or none."""
     device = torch.device(name)
+    if device.type == "mps" and not torch.backends.mps.is_available():
+        return torch.device("cpu")
     if device.type != "cuda":
         return device
     return (

@@ -26,8 +26,9 @@ _SEEDING_FUNCTIONS = (
     (patch_list.PYTHON_SEED, "seed"),
     (patch_list.NUMPY_SEED, "seed"),
     *((patch_list.TORCH_SEEDS, name) for name in ("torch.manual_seed", "random.manual_seed")),
-    *((patch_list.TORCH_SEEDS, name) for name in ("cuda.manual_seed", "cuda.manual_seed_all")),
+    *((patch_list.TORCH_SEEDS, name) for name in ("cuda.manual_seed", "cuda.manual_seed_all", "mps.manual_seed")),
 )
+_RANDOM_SEED_INDEX = 6  # stored in place of a function's index for ``torch.seed``
 
 
 class SeedRecorder:
@@ -52,7 +53,7 @@ class SeedRecorder:
         if is_number and self._may_record() and is_called_by_script():
             args = (self._remember(function_index, int.from_bytes(os.urandom(4)) if seed is None else seed),)
             kwargs = {}
-        was_seeding, self._is_seeding = self._is_seeding, True  # ``torch.manual_seed`` also seeds CUDA
+        was_seeding, self._is_seeding = self._is_seeding, True  # ``torch.manual_seed`` also seeds the GPUs
         try:
             return original(*args, **kwargs)
         finally:
@@ -61,7 +62,7 @@ class SeedRecorder:
     def _seed_torch_randomly(self, original: Callable[[], int]) -> int:
         if not self._may_record():
             return original()
-        return torch.manual_seed(self._remember(len(_SEEDING_FUNCTIONS), int.from_bytes(os.urandom(8)))).initial_seed()
+        return torch.manual_seed(self._remember(_RANDOM_SEED_INDEX, int.from_bytes(os.urandom(8)))).initial_seed()
 
     def _may_record(self) -> bool:
         is_main_thread = os.getpid() == self._pid and threading.current_thread() is threading.main_thread()

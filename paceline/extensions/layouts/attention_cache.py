@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from paceline.core.params.flat_layout import is_remote
+from paceline.core.params.gpu_rngs import gpu_rngs
 from paceline.errors import ConfigError
 
 T = TypeVar("T")
@@ -137,8 +138,7 @@ def _find_cache_class() -> Any:
 
 
 def _read_random_states() -> list[bytes]:
-    gpu_states = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
-    return [state.numpy().tobytes() for state in (torch.get_rng_state(), *gpu_states)]
+    return [generator.get_state().numpy().tobytes() for generator in (torch.default_generator, *gpu_rngs())]
 
 
 def _read_versions(module: nn.Module, arguments: Any) -> list[int]:

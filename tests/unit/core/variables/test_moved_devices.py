@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from paceline.core.variables.moved_devices import find_moved_devices, restore_moved_cuda_rngs
-from paceline.core.variables.rng_states import get_rng_state
+from paceline.core.variables.rng_states import get_rng_state, set_rng_state
 
 
 @pytest.mark.parametrize(
@@ -21,3 +21,9 @@ def test_present_gpu_gets_state_of_saved_gpu(
     moved = find_moved_devices([f"cuda:{index}" for index in saved], [f"cuda:{index}" for index in present])
     restore_moved_cuda_rngs([get_rng_state(torch.Generator().manual_seed(seed)) for seed in (10, 11)], moved)
     assert [generator.initial_seed() for generator in generators] == seeds
+
+
+def test_state_of_other_device_type_is_skipped() -> None:
+    generator = torch.Generator().manual_seed(3)
+    set_rng_state(generator, bytes(16))  # the size of CUDA's state
+    assert generator.initial_seed() == 3
