@@ -396,6 +396,7 @@ NUMPY_SEED = Patch("numpy.random:seed", when=_UNTIL_FIRST_STEP, why="a restarted
 TORCH_SEEDS = Patch(
     *_in_each("torch torch.random", "manual_seed seed"),
     *_in_each("torch.cuda", "manual_seed manual_seed_all"),
+    "torch.mps:manual_seed",
     when=_UNTIL_FIRST_STEP,
     why="a restarted script gets the same seeds from torch, and so the same initial weights",
 )
@@ -445,9 +446,9 @@ TORCH_GROUPS = Patch(
     "optimizer steps",
 )
 ACCELERATE = Patch(
-    "accelerate.state:AcceleratorState.__init__",
+    "accelerate.state:PartialState.__init__",
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports accelerate",
-    why="without a GPU, each rank would train alone unless ACCELERATE_USE_CPU is set",
+    why="on the CPU and on Apple's GPU, each rank would train alone",
 )
 TRANSFORMERS = Patch(
     "transformers.training_args:TrainingArguments.__post_init__",
@@ -461,14 +462,18 @@ LIGHTNING = Patch(
         "lightning.pytorch pytorch_lightning",
         "Trainer.__init__ LightningModule.log callbacks.ModelCheckpoint.file_exists "
         "strategies.Strategy.on_train_start strategies.Strategy.training_step strategies.Strategy.on_train_end "
-        "strategies.Strategy.on_validation_start strategies.Strategy.on_validation_end",
+        "strategies.Strategy.on_validation_start strategies.Strategy.on_validation_end "
+        "strategies.DDPStrategy.determine_ddp_device_ids",
     ),
-    *_in_each("lightning.fabric lightning_fabric", "Fabric.__init__ Fabric._validate_launched"),
+    *_in_each(
+        "lightning.fabric lightning_fabric",
+        "Fabric.__init__ Fabric._validate_launched strategies.DDPStrategy._determine_ddp_device_ids",
+    ),
     *_in_each(
         "lightning.pytorch pytorch_lightning lightning.fabric lightning_fabric",
         "loggers.CSVLogger._get_next_version loggers.TensorBoardLogger._get_next_version",
     ),
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports Lightning or Fabric",
-    why='strategy="auto" means DDP on several workers, and a restarted script gets the same logged values and file '
-    "names as before",
+    why='strategy="auto" means DDP on several workers, which may share a GPU, and a restarted script gets the same '
+    "logged values and file names as before",
 )

@@ -16,7 +16,13 @@ from torch import Tensor
 from torch._C._distributed_c10d import Store
 
 from paceline.core.patches import patch_list
-from paceline.extensions.ddp.refusals import refuse, refusing_function, require_torch_groups, requiring_torch_groups
+from paceline.extensions.ddp.refusals import (
+    refuse,
+    refusing_function,
+    require_torch_groups,
+    require_workers,
+    requiring_torch_groups,
+)
 from paceline.extensions.ddp.replay_log import tensor_from_bytes, tensor_to_bytes
 
 BACKEND = "paceline"
@@ -66,7 +72,7 @@ class RecordedProcessGroup(dist.ProcessGroup):
     # accessors.
 
     def getBackendName(self) -> str:
-        return "nccl" if "nccl" in dist.get_backend(self) else "gloo"
+        return "gloo"
 
     def getGroupName(self) -> str:
         return self._name
@@ -289,7 +295,7 @@ def install_process_group(
     *,
     insecure: bool,
 ) -> None:
-    """Makes all process groups use this backend. ``get_backend`` still returns the backend that the script chose."""
+    """Makes all process groups use this backend. ``get_backend`` does not name it: see ``_name_backend``."""
     c10d: Any = dist.distributed_c10d
     group = make_group()
     patch_list.PROCESS_GROUP.register("register_backend", BACKEND, lambda *_: make_group(), devices=["cpu", "cuda"])
@@ -311,8 +317,7 @@ def install_process_group(
     ) -> None:
         check_ranks([rank])
         if world_size not in (-1, group.size()):
-            why = f"this run has {group.size()} workers"
-            refuse(f"world_size={world_size}", why=why, fix=f"paceline run --workers {world_size} ...")
+            require_workers(world_size, f"the script passes world_size={world_size}", group.size())
         if rank not in (-1, group.rank()):
             refuse(f"rank={rank} in worker {group.rank()}", why="ranks come from the environment variable RANK")
         original_init(BACKEND, store=store or default_store, rank=group.rank(), world_size=group.size())
@@ -349,10 +354,9 @@ def install_process_group(
 
 
 def _name_backend(group: dist.ProcessGroup, backend: str) -> None:
-    """Sets the name that ``get_backend`` returns. Libraries use it to choose devices, reductions and barriers."""
-    name: Any = dist.Backend(backend)
-    if "nccl" in name and not torch.cuda.is_available():
-        name = dist.Backend.GLOO  # with "nccl", libraries would move their tensors to a GPU
+    """Sets the name that ``get_backend`` returns. Libraries use it to choose devices, reductions and barriers, so
+    it must be the same on machines with and without a GPU: a GPU's backend, such as nccl or xccl, is named gloo."""
+    name: Any = dist.Backend(dist.Backend.GLOO if "ccl" in backend.lower() else backend)
     patch_list.PROCESS_GROUP.register("pg_map.update", {group: (name, group.get_group_store())})
     patch_list.PROCESS_GROUP.register("pg_backend_config.update", {group: str(dist.BackendConfig(name))})
 

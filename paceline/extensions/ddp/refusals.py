@@ -43,6 +43,16 @@ def requiring_torch_groups(what: str) -> Callable[..., NoReturn]:
     return raise_for_torch_groups
 
 
+def require_workers(num_required: int, what: str, num_workers: int) -> NoReturn:
+    """Ends the run. ``paceline run`` then starts it again, unless the user has chosen the number of workers."""
+    raise UsageError(
+        f"{what}, but the run's number of workers is {num_workers}",
+        why="each of the script's ranks is a worker",
+        fix=f"paceline run --workers {num_required} SCRIPT",
+        required_options={"workers": str(num_required)},
+    )
+
+
 def refuse(what: str, *, why: str, fix: str = "") -> NoReturn:
     raise ConfigError(
         f"the script uses {what}, which paceline run does not support", why=why, fix=fix or torchrun_command()

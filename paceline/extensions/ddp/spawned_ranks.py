@@ -35,7 +35,7 @@ from paceline.extensions.ddp.ddp_worker import DdpWorker
 from paceline.extensions.ddp.inherited_state import InheritedState
 from paceline.extensions.ddp.plain_values import UnsupportedValueError, decode_value, encode_value
 from paceline.extensions.ddp.process_settings import ProcessSettings
-from paceline.extensions.ddp.refusals import refuse, torchrun_command
+from paceline.extensions.ddp.refusals import refuse, require_workers, torchrun_command
 from paceline.extensions.ddp.script_imports import ScriptImporter
 from paceline.system.shell_words import join_words
 
@@ -164,13 +164,7 @@ class SpawnRunner:
         if nprocs != job.workers and self._has_spawned:
             self._refuse("mp.spawn with several numbers of processes", "the number of workers cannot change")
         if nprocs != job.workers:
-            what = f"the script calls mp.spawn with nprocs={nprocs}, but the run's number of workers is {job.workers}"
-            raise UsageError(
-                what,
-                why="each process is a worker",
-                fix=f"paceline run --workers {nprocs} SCRIPT",
-                required_options={"workers": str(nprocs)},
-            )
+            require_workers(nprocs, f"the script calls mp.spawn with nprocs={nprocs}", job.workers)
 
     def _refuse(self, what: str, why: str) -> NoReturn:
         refuse(what, why=why, fix=self._python_command)

@@ -19,11 +19,10 @@ from paceline.core.variables.checksums import sampled_checksum
 print(len({sampled_checksum(row.to("card")) for row in torch.arange(1.0, 1001.0).diag()}))
 """
 ACCELERATE = """
-import os, sys, accelerate, torch
+import sys, accelerate, torch
 
 torch.accelerator.is_available = lambda: sys.argv[1] == "gpu"
-accelerate.Accelerator()
-print("use CPU:", os.environ.get("ACCELERATE_USE_CPU"))
+print("use CPU:", accelerate.Accelerator().distributed_type == "MULTI_CPU")
 """
 
 
@@ -93,6 +92,6 @@ def test_checksum_covers_each_value_of_small_device_tensor(runner: Runner) -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("device", "value"), [("gpu", "None"), ("cpu", "true")])
+@pytest.mark.parametrize(("device", "value"), [("gpu", "False"), ("cpu", "True")])
 def test_accelerate_gets_cpu_only_if_torch_has_no_gpu(runner: Runner, device: str, value: str) -> None:
     assert f"use CPU: {value}" in runner.run(ACCELERATE, "--workers", "1", args=[device]).log(0)
