@@ -48,13 +48,17 @@ def _resume_or_start(arguments: Sequence[str], given_flags: Flags, engine: Train
         set_assigned_variables(job)
         if job.copy_to is not None and job.engine != "torchrun":
             identity = identify_job(job, program, take_file_snapshot(program), [*measured, *settings.auto])
+            # The default number of workers depends on the machine, so the saved run's number counts.
+            keeps_workers = job.engine == "local" and not settings.is_set_by_user("workers")
+            if identity is not None and keeps_workers:
+                identity.settings.pop("workers", None)
             require_store_driver(job.copy_to)
             fetch_run_if_newer(job.copy_to, LocalRunPaths(job.run_dir, program.path), identity)
             if job.is_ddp_script and is_resuming_wrap_run(settings, program):
                 return _resume_or_start(arguments, {**given_flags, "script_kind": "wrap"}, engine)
             if checkpoint := resume_checkpoint_from_env(os.environ, program.path, job.run_dir, identity):
-                if settings.auto:
+                if kept := [*settings.auto, *["workers"] * keeps_workers]:
                     saved = resolve_options({}, {}, str(checkpoint_run_directory(checkpoint) / "config.toml")).values
-                    job = replace(job, **{name: saved[name] for name in settings.auto if name in saved})
+                    job = replace(job, **{name: saved[name] for name in kept if name in saved})
                 return train_from_checkpoint(keep_choosing(job, settings), program, show, engine, checkpoint)
     return run_script(arguments, flags, engine)

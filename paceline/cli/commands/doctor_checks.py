@@ -174,6 +174,8 @@ def _check_gpus() -> tuple[str, str]:
         if backend.group_backend == "nccl":
             message += f" with at most {count_with_plural_noun(len(names), 'worker')}, in shared memory with more"
         return f"{', '.join(names)}; --pace sync averages gradients {message}", ""
+    if torch.backends.mps.is_available():
+        return "Apple's GPU (mps); --pace sync averages gradients in shared memory", ""
     if has_nvidia_driver():
         fix = "install torch with CUDA, or a matching driver; python -m torch.utils.collect_env shows both"
         return f"torch {torch.__version__} does not see this machine's GPU", fix

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from paceline.cli.commands.auto_pace import keep_choosing, resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError, find_correctable_options
+from paceline.cli.commands.default_workers import fit_workers_to_gpus
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.dry_run_files import format_offered_files, list_copies, list_modules
 from paceline.cli.commands.failure_advice import add_failure_advice
@@ -130,6 +131,7 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     ``cli/run_command.py`` has replaced each ``auto`` of a run on one machine, and handles RestartRequestError."""
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
+    settings = fit_workers_to_gpus(settings, program)
     job = keep_choosing(settings.to_job(program.name), settings)
     _reject_flags_unused_by_engine(job, program, settings)
     linux_features.check_job(job)

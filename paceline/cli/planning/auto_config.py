@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from paceline.cli.commands.default_workers import count_gpus_for_script, fit_workers_to_gpus
 from paceline.cli.commands.run import TrainingEngine, require_local_engine
 from paceline.cli.parsing.launcher_flags import count_processes_like_torchrun
 from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_output_flags
@@ -49,6 +50,7 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
     given_flags = flags
     flags = {**flags, **{name: defaults[name] for name in auto_options}}
     settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
+    settings = fit_workers_to_gpus(settings, program)
     job = settings.to_job(program.name)
     if job.engine != "local" and auto_options == ["pace"]:  # ``commands/auto_pace.py`` chooses
         return given_flags
@@ -57,7 +59,8 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
         return flags
     require_local_engine(job, f"--{auto_options[0]} auto")
     if job.is_ddp_script:  # do not benchmark: another number of workers would change the script's global batch size
-        return {**flags, "workers": str(count_processes_like_torchrun("auto"))}
+        num_workers = count_gpus_for_script(program, job.script_kind) or count_processes_like_torchrun("auto")
+        return {**flags, "workers": str(num_workers)}
     if job.audit and "workers" in auto_options and settings.sources["batches_per_step"] == "default":
         why = "a step would have a batch of each worker, so a measurement of speed would decide the result"
         raise UsageError(

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import fmean
 
+from paceline.cli.commands.default_workers import fit_workers_to_gpus
 from paceline.cli.commands.run import TrainingEngine, create_console, require_local_engine
 from paceline.cli.parsing.options import Flags, resolve_output_flags
 from paceline.cli.parsing.script import add_error_hints, resolve_new_run
@@ -39,7 +40,7 @@ def run_lr_find(arguments: Sequence[str], flags: Flags, engine: TrainingEngine =
     linux_features.require(LinuxFeature.LR_FIND)
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags, needs_wrap=True)
-    job = settings.to_job(program.name)
+    job = fit_workers_to_gpus(settings, program).to_job(program.name)
     refuse_ddp_script(job, program, "paceline lr-find", "it needs a script that calls run.wrap and run.log")
     require_local_engine(job, "paceline lr-find")
     steps = job.steps or DEFAULT_SWEEP_STEPS

@@ -33,13 +33,19 @@ torch._register_device_module("card", Card())
 
 def build_card(directory: Path) -> Path:
     """Returns a new directory for PYTHONPATH. Takes about 10 s."""
+    site = compile_device(Path(__file__).with_suffix(".cpp"), directory)
+    (site / "card.py").write_text(_MODULE)
+    return site
+
+
+def compile_device(source: Path, directory: Path) -> Path:
+    """Compiles NAME.cpp to libNAME.so, and returns the new directory that holds it."""
     if shutil.which("g++") is None or not hasattr(torch.utils.backend_registration, "_DummyBackendModule"):
         pytest.skip("the stand-in device needs g++ and a recent PyTorch")
     site = directory / "site-packages"  # so that the module does not count as the user's code
     site.mkdir()
-    (site / "card.py").write_text(_MODULE)
     root = Path(torch.__file__).parent
     flags = ["-std=c++20", "-shared", "-fPIC", "-DAT_PER_OPERATOR_HEADERS", f"-I{root}/include", f"-L{root}/lib"]
-    source = Path(__file__).with_suffix(".cpp")
-    subprocess.run(["g++", *flags, source, "-ltorch_cpu", "-lc10", "-o", site / "libcard.so"], check=True)
+    libraries = [f"-Wl,-rpath,{root}/lib", "-ltorch_cpu", "-lc10"]
+    subprocess.run(["g++", *flags, source, *libraries, "-o", site / f"lib{source.stem}.so"], check=True)
     return site
