@@ -206,6 +206,8 @@ def test_torch_without_nccl_averages_in_shared_memory(monkeypatch: pytest.Monkey
     monkeypatch.setenv("PACELINE_GROUPS", "")
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: False)
     assert choose_backend(2, 2) == ReduceBackend("", "no NCCL: torch is built without it")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    assert choose_backend(1, 1) == ReduceBackend("nccl")  # forms no group, and keeps the gradients on the GPU
 
 
 def test_worker_exits_if_nccl_close_hangs(

@@ -102,7 +102,9 @@ def choose_backend(num_workers: int, num_gpus: int, unusable_reason: str = "") -
                 fix="PACELINE_GROUPS=off, or fewer workers: --workers N",
             )
         unusable_reason = f"{num_gpus} GPU{'s' * (num_gpus > 1)} for {num_workers} workers"
-    if not unusable_reason and requested != "gloo" and not distributed.is_nccl_available():  # as on Windows
+    # A single worker forms no group, but ``paceline scale`` may add one for each GPU. torch for Windows has no NCCL.
+    needs_nccl = requested != "gloo" and max(num_workers, torch.cuda.device_count()) > 1
+    if not unusable_reason and needs_nccl and not distributed.is_nccl_available():
         unusable_reason = "torch is built without it"
     if unusable_reason:
         return ReduceBackend("", f"no {'gloo' if requested == 'gloo' else 'NCCL'}: {unusable_reason}")
