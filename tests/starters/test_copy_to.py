@@ -118,6 +118,17 @@ def test_edited_job_begins_new_run_and_original_job_resumes(counting: Runner) ->
     assert_each_sample_counted_once(counting)
 
 
+@pytest.mark.long
+def test_continued_job_keeps_number_of_workers(counting: Runner) -> None:
+    """The default number depends on the machine's GPUs."""
+    variables = {"PACELINE_COPY_TO": f"file://{counting.cwd}/store", "PACELINE_RESUME": "last"}
+    options = ("--checkpoint-every", "15")
+    lose_everything_after_copy(counting, counting.start_run("train.py", "--workers", "1", *options, **variables))
+    ended = counting.start_run("train.py", *options, **variables).end()
+    assert ("continues after step 15" in ended.err, "1 worker on this machine" in ended.err) == (True, True)
+    assert_each_sample_counted_once(counting)
+
+
 @pytest.mark.slow
 def test_resume_from_s3_counts_each_sample_once(counting: Runner, s3_address: str) -> None:
     lose_everything_after_copy(

@@ -166,6 +166,10 @@ def _check_gpus() -> tuple[str, str]:
     from paceline.core.exchange.process_groups import choose_backend
 
     names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    if torch.backends.mps.is_available():
+        names = ["Apple's GPU (mps)"]
+    if len(names) == 1:
+        return f"{names[0]}; a script that uses it gets 1 worker by default", ""
     if names:
         backend = choose_backend(len(names), len(names))
         message = (
@@ -174,8 +178,6 @@ def _check_gpus() -> tuple[str, str]:
         if backend.group_backend == "nccl":
             message += f" with at most {count_with_plural_noun(len(names), 'worker')}, in shared memory with more"
         return f"{', '.join(names)}; --pace sync averages gradients {message}", ""
-    if torch.backends.mps.is_available():
-        return "Apple's GPU (mps); --pace sync averages gradients in shared memory", ""
     if has_nvidia_driver():
         fix = "install torch with CUDA, or a matching driver; python -m torch.utils.collect_env shows both"
         return f"torch {torch.__version__} does not see this machine's GPU", fix

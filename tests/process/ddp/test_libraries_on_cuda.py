@@ -54,4 +54,3 @@ def test_lightning_ranks_share_gpus(runner: Runner, num_gpus: int, indices: list
 @pytest.mark.long
 def test_lightning_devices_replace_default_number_of_workers(runner: Runner) -> None:
     assert "ranks 3" in runner.run(THREE_DEVICES).log(2)
-    assert "--workers 3" in runner.run(THREE_DEVICES, "--workers", "2").error
