@@ -131,11 +131,11 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     ``cli/run_command.py`` has replaced each ``auto`` of a run on one machine, and handles RestartRequestError."""
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
+    set_assigned_variables(settings.to_job(program.name))  # CUDA_VISIBLE_DEVICES limits the GPUs
     settings = fit_workers_to_gpus(settings, program)
     job = keep_choosing(settings.to_job(program.name), settings)
     _reject_flags_unused_by_engine(job, program, settings)
     linux_features.check_job(job)
-    set_assigned_variables(job)
     if show.dry_run:
         return dry_run(job, program, settings, show)
     require_store_driver(job.copy_to)
