@@ -166,6 +166,10 @@ def _check_gpus() -> tuple[str, str]:
     from paceline.core.exchange.process_groups import choose_backend
 
     names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    if torch.backends.mps.is_available():
+        names = ["Apple's GPU (mps)"]
+    if len(names) == 1:
+        return f"{names[0]}; a script that uses it gets 1 worker by default", ""
     if names:
         backend = choose_backend(len(names), len(names))
         message = (
