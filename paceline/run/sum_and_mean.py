@@ -77,7 +77,7 @@ def _flatten_argument(call_name: str, argument: Any) -> _FlattenedValue:
             argument.is_complex() or argument.is_quantized
         ):
             wide = torch.float64 if argument.is_floating_point() else torch.int64
-            array = argument.detach().cpu().to(wide).numpy()
+            array = argument.detach().cpu().to(wide, copy=True).numpy()
             restore = partial(_to_tensor_like, argument)
             type_name = str(argument.dtype).removeprefix("torch.")
         case np.generic() | np.ndarray() if argument.dtype.kind in "biuf":

@@ -24,6 +24,7 @@ from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.data_summary import checksum_of_row, column_checksums, find_dataset_columns
 from paceline.core.data.loader_wrapper import is_data_loader
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.params.c_calls import view_as_array
 from paceline.protocol.data_changes import RowChecksums
 
 _TIME_BUDGET_S = 3.0  # the check stops once it has used this many seconds in total
@@ -131,7 +132,7 @@ def _hash_rows(column: Any, deadline_s: float) -> np.ndarray[Any, np.dtype[np.ui
             rows = column.reshape(len(column), -1)
             # Use an odd stride, so that the sampled values do not all lie on the edge of an image.
             rows = rows[:, :: -(-rows.shape[1] // _HASHED_VALUES_PER_ROW) | 1]
-            values = rows.detach().cpu().double().numpy() if isinstance(rows, torch.Tensor) else rows
+            values = view_as_array(rows.detach().cpu().double()) if isinstance(rows, torch.Tensor) else rows
         else:
             in_time = takewhile(lambda pair: pair[0] % 1024 or time.thread_time() < deadline_s, enumerate(column))
             values = np.fromiter((_hash_row(row) for _, row in in_time), np.float64, len(column))[:, None]

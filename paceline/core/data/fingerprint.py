@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 from paceline.core.data.sample_count import iter_leaves
+from paceline.core.params.c_calls import view_as_array
 
 _NUM_HASHED_ITEMS = 64  # how many samples are hashed, and how many values of each sample
 
@@ -117,7 +118,7 @@ def _subsampled_tensor_bytes(tensor: torch.Tensor, convert: Callable[[Any], Any]
         tensor.detach()[:: _sampling_stride(len(tensor))].flatten(1) if tensor.dim() > 1 else tensor.detach()[:, None]
     )
     sampled = rows[:, :: _sampling_stride(rows.shape[1])].contiguous().cpu()
-    return np.asarray(convert(sampled).view(torch.uint8)).tobytes()
+    return view_as_array(convert(sampled).view(torch.uint8)).tobytes()
 
 
 def _sampling_stride(length: int) -> int:

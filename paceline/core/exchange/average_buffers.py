@@ -46,16 +46,12 @@ def lazily_reserved_regions(layout: FlatLayout, num_workers: int) -> tuple[tuple
 class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
     """The buffers of ``model``, looked up by name at each access.
 
-    A script may assign a new tensor to a buffer (``self.mean = 0.9 * self.mean + ...``). If ``require_same_layout`` is
-    True, such a tensor is ignored when its shape or dtype differs from the original's.
+    A script may assign a new tensor to a buffer (``self.mean = 0.9 * self.mean + ...``).
     """
 
-    def __init__(
-        self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]], *, require_same_layout: bool = False
-    ) -> None:
+    def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]]) -> None:
         self._model = model
         self._original_buffers = list(buffers)
-        self._require_same_layout = require_same_layout
 
     def __len__(self) -> int:
         return len(self._original_buffers)
@@ -63,10 +59,7 @@ class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
     def __getitem__(self, index: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]  # nobody slices them
         name, original = self._original_buffers[index]
         current = getattr(*self._find_buffer_owner(name), None)
-        if not isinstance(current, torch.Tensor):
-            return name, original
-        fits = not self._require_same_layout or (current.shape, current.dtype) == (original.shape, original.dtype)
-        return name, current if fits else original
+        return name, current if isinstance(current, torch.Tensor) else original
 
     def assign(self, index: int, value: torch.Tensor) -> None:
         """Copies ``value`` into the buffer, or assigns a new tensor if the shapes differ."""
@@ -85,10 +78,13 @@ class BuffersWithCopyMask(ModelBuffers):
     """A model's buffers, followed by one extra tensor: a mask with a byte for each buffer.
 
     A 1 in the mask means that the buffer must be copied from one worker instead of averaged over all workers.
+    A buffer that has changed its shape or dtype, such as a growing cache or the per-channel scales of quantization,
+    stays with its worker: a placeholder stands for it.
     """
 
     def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]]) -> None:
-        super().__init__(model, buffers, require_same_layout=True)
+        super().__init__(model, buffers)
+        self._layouts = [(buffer.shape, buffer.dtype) for _, buffer in buffers]
         self._copy_not_average_mask = torch.zeros(len(buffers), dtype=torch.uint8, device="cpu")
         self._partial_update_detectors = {
             index: PartialUpdateDetector()
@@ -100,11 +96,15 @@ class BuffersWithCopyMask(ModelBuffers):
         return super().__len__() + 1
 
     def __getitem__(self, index: int) -> tuple[str, torch.Tensor]:  # type: ignore[override]
-        return (
-            (COPY_MASK_NAME, self._copy_not_average_mask)
-            if index == len(self._copy_not_average_mask)
-            else super().__getitem__(index)
-        )
+        if index == len(self._layouts):
+            return COPY_MASK_NAME, self._copy_not_average_mask
+        name, buffer = super().__getitem__(index)
+        shape, dtype = self._layouts[index]
+        if (buffer.shape, buffer.dtype) == (shape, dtype):
+            return name, buffer
+        original = self._original_buffers[index][1]
+        is_replaced = (original.shape, original.dtype) == (shape, dtype)
+        return name, original if is_replaced else original.new_zeros(shape, dtype=dtype)
 
     def detect_partial_updates(self) -> None:
         """Detects buffers that a step overwrites only in part, such as a queue. Called after each step."""

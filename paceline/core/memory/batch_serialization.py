@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 import torch
 
+from paceline.core.params.c_calls import view_as_array
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name
 from paceline.errors import ConfigError
 
@@ -63,7 +64,7 @@ def _pack(value: Any, tensors: list[tuple[str, tuple[int, ...], bytes]], depth: 
         return ["a", _pack(torch.as_tensor(np.asarray(value), device="cpu"), tensors, depth)]
     if isinstance(value, torch.Tensor):
         flat = value.detach().cpu().contiguous()
-        data = flat.reshape(-1).view(torch.uint8).numpy().tobytes() if flat.numel() else b""
+        data = view_as_array(flat.reshape(-1).view(torch.uint8)).tobytes() if flat.numel() else b""
         tensors.append((dtype_name(value.dtype, "a tensor of the batch"), tuple(value.shape), data))
         return ["T", len(tensors) - 1]
     if type(value) in _PLAIN_TYPES:

@@ -14,12 +14,11 @@ from functools import cache
 from zlib import crc32
 
 import msgspec
-import numpy as np
 import torch
 from torch import nn, optim
 from torch._subclasses import FakeTensor
 
-from paceline.core.params.c_calls import address_of, is_c_array
+from paceline.core.params.c_calls import address_of, is_c_array, view_as_array
 from paceline.errors import ConfigError
 from paceline.protocol.partition import ALIGN, padded_size
 from paceline.system.system_calls import libc
@@ -173,9 +172,7 @@ def checksum(tensor: torch.Tensor) -> int:
     flat = tensor.detach().cpu().contiguous().view(-1)
     if not flat.numel():
         return 0
-    data = flat.view(torch.uint8)
-    # ``numpy()`` marks the storage as not resizable, and ``mapped_parameters.py`` would then keep a private copy.
-    return crc32((np.from_dlpack(data) if type(data) is torch.Tensor else data.numpy()).data)
+    return crc32(view_as_array(flat.view(torch.uint8)).data)
 
 
 @cache

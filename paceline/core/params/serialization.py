@@ -8,6 +8,7 @@ import msgspec
 import torch
 from torch.utils import _pytree as pytree
 
+from paceline.core.params.c_calls import view_as_array
 from paceline.core.params.packing import TensorsByKey, bytes_to_tensor, unpack
 
 # A document, and (dtype, shape, bytes) of its tensors.
@@ -16,11 +17,12 @@ _EncodedDocument = tuple[Any, dict[str, tuple[str, list[int], bytes]]]
 
 def serialize(document: Any, tensors: TensorsByKey) -> bytes:
     """Encodes the document and tensors from ``pack`` as bytes. The tensors must be dense."""
-    encoded = {
-        key: (str(tensor.dtype), list(tensor.shape), tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-        for key, tensor in tensors.items()
-    }
+    encoded = {key: (str(tensor.dtype), list(tensor.shape), _view_bytes(tensor)) for key, tensor in tensors.items()}
     return msgspec.msgpack.encode((document, encoded))
+
+
+def _view_bytes(tensor: torch.Tensor) -> memoryview:
+    return view_as_array(tensor.cpu().contiguous().view(-1).view(torch.uint8)).data
 
 
 def deserialize(data: bytes, device: torch.device | None = None) -> Any:

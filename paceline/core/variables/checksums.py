@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from paceline.core.memory.spill_files import iter_tensor_bytes
+from paceline.core.params.c_calls import view_as_array
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.system.loaded_modules import module_globals
 
@@ -69,9 +70,8 @@ def as_byte_array(value: torch.Tensor | np.ndarray[Any, Any]) -> np.ndarray[Any,
     if isinstance(value, np.ndarray):
         return np.ascontiguousarray(value).reshape(-1).view(np.uint8)
     flat = value.detach().resolve_conj().resolve_neg().cpu().reshape(-1)
-    return (
-        (flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8).numpy()
-    )
+    dense = flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
+    return view_as_array(dense.view(torch.uint8))
 
 
 def _tensor_checksum(tensor: torch.Tensor) -> int:
@@ -83,7 +83,7 @@ def _tensor_checksum(tensor: torch.Tensor) -> int:
 
 
 def full_checksum(tensor: torch.Tensor) -> int:
-    """Reads all values of a plain dense tensor, and leaves its storage resizable."""
+    """Reads all values of a plain dense tensor."""
     return hash(tuple(_full_checksum(np.frombuffer(chunk, np.uint8)) for chunk in iter_tensor_bytes(tensor)))
 
 

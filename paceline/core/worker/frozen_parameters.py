@@ -44,7 +44,6 @@ class FrozenParameters:
         """Shares the model's frozen parameters when the ``with`` block has given them their values."""
         runtime = self._runtime
         is_useful = CAN_REMAP_MEMORY and runtime.num_workers > 1 and runtime.job.stages == 1
-        # Select them first: checksums call ``Tensor.numpy``, after which a storage is no longer resizable.
         parameters = list(filter(_is_shareable, model.parameters())) if is_useful else []
         yield
         trained_ids = {id(parameter) for wrapped in runtime.dist_optimizers for parameter in wrapped.parameters}

@@ -30,6 +30,7 @@ import numpy as np
 import torch
 
 from paceline.core.checkpoint.safetensors import DTYPES, RawTensor
+from paceline.core.params.c_calls import view_as_array
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings.export_index import add_to_index, index_dtype_and_size
 from paceline.extensions.embeddings.row_records import (
@@ -97,7 +98,7 @@ def contiguous_bytes(tensor: torch.Tensor) -> memoryview:
     """Returns the tensor's bytes in C order. Also works for dtypes that numpy lacks."""
     if not tensor.numel():
         return memoryview(b"")
-    return tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+    return view_as_array(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8)).data
 
 
 def write_export(

@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from paceline.core.params.c_calls import view_as_array
 from paceline.extensions.embeddings.table_spec import Array
 
 _BatchPath: TypeAlias = tuple[Any, ...]  # the keys and indices that lead from a batch to one of its tensors
@@ -100,7 +101,7 @@ class BatchIdPredictor:
         for table, table_locations in structure.locations_by_table.items() if structure else ():
             for location in table_locations.locations:
                 if (path := location.tensor_path) not in arrays:
-                    arrays[path] = _as_ids(leaves[path]).numpy()
+                    arrays[path] = view_as_array(_as_ids(leaves[path])).copy()
                 predicted.append((table, np.asarray(arrays[path][tuple(starmap(slice, location.candidate_slices[0]))])))
         return predicted
 

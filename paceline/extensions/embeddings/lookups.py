@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from paceline.core.params.c_calls import view_as_array
 from paceline.extensions.embeddings import lookup_kernels, optimizer_kernels
 from paceline.extensions.embeddings.table_spec import Array
 
@@ -30,7 +31,7 @@ class Lookup(NamedTuple):
 
 def read_lookup(ids: Tensor, read: Callable[[Tensor], tuple[Tensor, Tensor | None]]) -> Lookup:
     """Deduplicates ``ids`` (int64 on the CPU, any shape), and fetches their rows with ``read`` (``RowSource.read``)."""
-    flat_ids = ids.numpy().ravel()
+    flat_ids = view_as_array(ids).ravel()
     firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(flat_ids), np.uint8), flat_ids)
     unique_ids = flat_ids[firsts]
     return Lookup(unique_ids, inverse, np.bincount(inverse), *read(torch.from_numpy(unique_ids)))
