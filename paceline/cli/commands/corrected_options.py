@@ -20,7 +20,8 @@ class RestartRequestError(Exception):
     def print_note(self) -> None:
         words = " ".join(f"{option_to_flag(option)} {value}" for option, value in self.options.items())
         sys.stderr.write(
-            f"note: {self.what}; it starts again from its first line. To start it only once, add {words}\n"
+            f"note: {self.what}; it starts again from its first line. To start it only once, add {words} before the "
+            "script\n"
         )
         sys.stderr.flush()
 

@@ -99,7 +99,7 @@ def test_default_demo_is_text_with_one_process_baseline(capsys: pytest.CaptureFi
     assert (alone.workers, alone.servers, alone.steps, alone.epochs) == (1, 0, BASELINE_STEPS, None)
     assert (together.workers, together.servers, together.steps, together.epochs) == (2, 1, None, 2)
     assert [path.name for path in (workdir / "runs").iterdir()] == ["20260131-0902-text-sync"]
-    assert not alone.runs.exists()
+    assert not alone.run_dir.exists()
     lines = capsys.readouterr().out.splitlines()
     assert "measuring one process at the same global batch first, for some seconds" in lines
     assert any(" · 1.9x one process · " in line for line in lines)

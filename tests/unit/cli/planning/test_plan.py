@@ -70,7 +70,7 @@ def test_plan_shows_command_for_best_config(capsys: pytest.CaptureFixture[str]) 
 def test_plan_command_keeps_user_options(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     engine = FakeEngine(speeds={1: 10, 2: 19})
     answer = plan_as_json(capsys, engine, "--pace", "9", clip="1.0", workers="7", epochs="3")
-    assert answer["command"] == "paceline run --workers 2 --split-batches --clip 1.0 --epochs 3 -- train.py --pace 9"
+    assert answer["command"] == "paceline run --workers 2 --split-batches --clip 1.0 --epochs 3 train.py --pace 9"
     assert all(job.clip == 1.0 for job in engine.jobs)
     monkeypatch.setenv("PACELINE_PACE", "async")
     assert plan_as_json(capsys, engine)["command"] == "paceline run --workers 2 --pace sync --split-batches train.py"
