@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.dlpack import to_dlpack
+from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
 
 class CompiledLibrary(ctypes.CDLL):
@@ -37,7 +37,7 @@ def address_of(tensor: torch.Tensor, dtype: torch.dtype, numel: int = 0) -> int:
 def view_as_array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
     """Like ``tensor.numpy()``, for a tensor that may be the script's. That call forbids resizing the storage, which
     the observers of quantization-aware training do. Drop the array before the script continues."""
-    return (torch.from_dlpack(to_dlpack(tensor)) if type(tensor) is torch.Tensor else tensor).numpy()
+    return (from_dlpack(to_dlpack(tensor)) if type(tensor) is torch.Tensor else tensor).numpy()
 
 
 def is_c_array(tensor: torch.Tensor | None, dtype: torch.dtype) -> bool:
