@@ -21,6 +21,7 @@ from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors, reopen_c
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import Interrupted, PacelineError, UsageError
 from paceline.system.file_io import open_file
+from paceline.system.known_pythons import check_python
 
 _HELP_FLAGS = ("-h", "--help", "--help-all")
 # Commands that train; with --json, they print a JSON result even after an error
@@ -62,6 +63,8 @@ def run_command_line(tokens: list[str]) -> int:
             print(f"paceline {paceline.__version__}")
             return 0
         name, arguments, flags = parse_command_line(tokens)
+        if name in (*_TRAINING_COMMANDS, "join"):
+            check_python()
         # Import the command's module only now, so that `paceline --help` does not wait for torch.
         function = resolve_name(COMMANDS[name].handler_path)
         return int(function(arguments, flags))

@@ -7,6 +7,7 @@ from enum import Enum
 
 from paceline.config import Job
 from paceline.errors import HostError
+from paceline.system.known_pythons import check_python
 from paceline.system.operating_system import IS_LINUX, SYSTEM_NAME
 
 _SUPPORTED_SYSTEMS = ("Linux", "macOS", "Windows")
@@ -47,7 +48,8 @@ _FIX_BY_SYSTEM = {
 
 
 def check_system() -> None:
-    """Raises HostError on a system that cannot start workers."""
+    """Raises HostError on a system that cannot start workers, or with an unknown interpreter."""
+    check_python()
     if SYSTEM_NAME not in _SUPPORTED_SYSTEMS:
         what = f"several workers need Linux, macOS or Windows; this is {SYSTEM_NAME}"
         raise HostError(what, fix="train in one process: python SCRIPT")

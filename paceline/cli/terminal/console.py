@@ -28,8 +28,7 @@ from paceline.cli.terminal.panel import Panel
 from paceline.cli.terminal.worker_table import format_bar, format_bottleneck, format_machine_table, format_worker_table
 from paceline.config import Job
 from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
-from paceline.core.interpreter.stack_frames import CAN_READ_STACK
-from paceline.errors import WARNING_PREFIX, format_names, format_warning
+from paceline.errors import WARNING_PREFIX, format_names
 from paceline.events import (
     ON_DEVICE,
     Epoch,
@@ -62,12 +61,6 @@ _CLOSED_BAR_PATTERN = re.compile(r"\n\r +(?:\x1b\[A)+")  # how tqdm 4.70 erases 
 MAX_LOGGED_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
 _KINDS_IN_HEADER_OR_ERROR = ("resume", "failed")  # of notices that the run's first or last lines already report
-_UNREADABLE_LOOPS_WARNING = format_warning(
-    "with this Python, a replaced or resumed worker does not get the numbers of its `for` loops back",
-    why="paceline reads them only in CPython 3.11 to 3.14. The `i` of `enumerate(loader)` begins at 0 again, and an "
-    "unchanged script repeats all its steps",
-    fix="use Python 3.14 or older",
-)
 
 
 class Console:
@@ -164,8 +157,6 @@ class Console:
                 self._silent_hosts = ()
                 if record.directory != self.run_directory:
                     self.log(f"run {formatting.format_path_relative_to_cwd(Path(record.directory))}")
-                    if not CAN_READ_STACK and self._job.save_variables:
-                        self.log(_UNREADABLE_LOOPS_WARNING)
                 self.run_directory = record.directory
             case Wrapped() if self._job.uses_torch_groups:
                 restart = "after a kill, all ranks return to the newest checkpoint"

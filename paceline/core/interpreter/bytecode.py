@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -11,6 +12,8 @@ from itertools import takewhile
 from types import CodeType
 from typing import TypeAlias
 
+# Since Python 3.15, a ``for`` loop keeps two values on the stack: an iterator and nothing, or a sequence and an index.
+STACK_SLOTS_PER_LOOP = 2 if sys.version_info >= (3, 15) else 1
 _EXIT_OPS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE")
 _UNCONDITIONAL_JUMP_OPS = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 _EXCEPT_CLAUSE_END_OPS = ("CHECK_EXC_MATCH", "POP_EXCEPT", *_EXIT_OPS)
@@ -69,8 +72,8 @@ def enclosing_loops(code: CodeType, offset: int) -> tuple[ForLoop, ...]:
 
 
 def num_values_beneath_result(code: CodeType, offset: int) -> int:
-    """For the call or loop head at ``offset``, returns the number of stack values below its result. Each open ``for``
-    or ``with`` statement counts one, and so does each operand of an unfinished expression."""
+    """For the call or loop head at ``offset``, returns the number of stack values below its result. They belong to
+    open ``for`` and ``with`` statements, and to unfinished expressions."""
     graph = _control_flow_graph(code)
     instruction = graph.instructions[graph.instruction_index(offset)]
     return (
@@ -104,7 +107,7 @@ def _trace_stack(code: CodeType) -> tuple[dict[int, _StackState], bool]:
         instruction = graph.instructions[index]
         loops = tuple(loop for loop in loops if loop.iterator_stack_slot < depth)
         if instruction.opname == "FOR_ITER":
-            loops += (ForLoop(instruction.offset, depth - 1),)
+            loops += (ForLoop(instruction.offset, depth - STACK_SLOTS_PER_LOOP),)
         is_consistent &= len(loops) <= depth <= code.co_stacksize
         states[index] = loops, depth
         for target, is_jump in graph.non_exception_successors(index):

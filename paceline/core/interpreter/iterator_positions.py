@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from types import GeneratorType
 from typing import Any
 
-from paceline.core.interpreter.stack_frames import is_user_code, loop_iterators
+from paceline.core.interpreter.stack_frames import IndexedLoop, is_user_code, loop_iterators
 from paceline.core.process.user_traceback import is_paceline_file
 
 RANGE_ITERATOR: type = type(iter(range(0)))
@@ -21,6 +21,7 @@ COUNTING_ITERATOR_TYPES = (
     RANGE_ITERATOR,
     type(iter([0])),
     type(iter((0,))),
+    IndexedLoop,
 )
 _ADAPTER_TYPES = (zip, map, filter, itertools.islice)
 # The fields of CPython's ``isliceobject``.

@@ -10,6 +10,7 @@ from types import GeneratorType
 from typing import Any, TypeAlias
 
 from paceline.core.interpreter.bytecode import (
+    STACK_SLOTS_PER_LOOP,
     ForLoop,
     analyze_liveness,
     enclosing_loops,
@@ -142,7 +143,7 @@ def find_epoch_counters(scopes: Mapping[str, VariableScope], saved: LoopPosition
     )
     # Iterator arguments and stack values may depend on an earlier epoch's number, and no snapshot restores them.
     has_stale_values = any(type(iterator) in (zip, map, filter, itertools.islice) for iterator in batch_iterators) or (
-        _count_stack_values_from(epoch_scope, scopes) != epoch_loop.iterator_stack_slot + 2  # the two loops' iterators
+        _count_stack_values_from(epoch_scope, scopes) != epoch_loop.iterator_stack_slot + 2 * STACK_SLOTS_PER_LOOP
     )
     return counters if is_movable and are_outer_loops_in_place and not has_stale_values else []
 

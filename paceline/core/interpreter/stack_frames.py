@@ -1,7 +1,7 @@
 """Reads and writes the variables of the script's running functions, and reads the iterators of their ``for`` loops.
 
 Python has no interface to these iterators. They are read from the frame's memory, whose layout is measured once and is
-the same in CPython 3.11 to 3.14: the locals, then the value stack.
+the same in CPython 3.11 to 3.15: the locals, then the value stack.
 """
 
 from __future__ import annotations
@@ -11,13 +11,14 @@ import inspect
 import os
 import sys
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from paceline.core.interpreter.bytecode import (
+    STACK_SLOTS_PER_LOOP,
     Liveness,
     analyze_liveness,
     are_stack_slots_known,
@@ -33,10 +34,13 @@ from paceline.core.process.user_traceback import (
     is_user_file,
     is_user_module,
 )
+from paceline.system.known_pythons import is_python_known
 from paceline.system.loaded_modules import module_globals
 
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
-CAN_READ_STACK = sys.implementation.name == "cpython" and sys.version_info < (3, 15)
+_NUM_TAG_BITS = 2  # since Python 3.14, the lowest bits of a stack slot are flags; both are set for an index
+_TAG_MASK = (1 << _NUM_TAG_BITS) - 1
+CAN_READ_STACK = is_python_known()  # False only in a script that runs alone
 
 
 @dataclass(frozen=True)
@@ -146,7 +150,7 @@ def script_frames() -> Iterator[FrameType]:
             yield frame
             if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__" and is_user_code(code):
                 return
-        elif code.co_name in ("run_user_program", "_run_spawned_rank"):
+        elif code.co_name in ("run_as_main", "run_user_program", "_run_spawned_rank"):
             return  # the remaining frames belong to the process that forked this worker or called ``mp.spawn``
         frame = frame.f_back
 
@@ -202,9 +206,45 @@ def loop_iterators(frame: FrameType) -> list[Any]:
     if not can_read_loops(frame) or frame.f_lasti < 0:
         return []
     first = len(_local_names(frame.f_code))
-    return _read_frame_slots(
-        frame, [first + loop.iterator_stack_slot for loop in enclosing_loops(frame.f_code, frame.f_lasti)]
-    )
+    slots = [first + loop.iterator_stack_slot for loop in enclosing_loops(frame.f_code, frame.f_lasti)]
+    return [
+        IndexedLoop(frame, slot, value) if STACK_SLOTS_PER_LOOP > 1 and type(value) in (list, tuple) else value
+        for slot, value in zip(slots, _read_frame_slots(frame, slots), strict=True)
+    ]
+
+
+class IndexedLoop:
+    """Stands for the iterator of a loop over a list or tuple, which Python 3.15 replaces with an index on the stack.
+    Has the methods of a list's iterator. Use it only while the loop is open."""
+
+    def __init__(self, frame: FrameType, slot: int, items: Sequence[Any]) -> None:
+        self._frame = frame
+        self._slot = slot
+        self._items = items
+
+    def __iter__(self) -> IndexedLoop:
+        return self
+
+    def __next__(self) -> Any:
+        if (index := self._index_word().value >> _NUM_TAG_BITS) >= len(self._items):
+            raise StopIteration
+        self.__setstate__(index + 1)
+        return self._items[index]
+
+    def __length_hint__(self) -> int:
+        return max(len(self._items) - (self._index_word().value >> _NUM_TAG_BITS), 0)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return iter, (self._items,), self._index_word().value >> _NUM_TAG_BITS
+
+    def __setstate__(self, index: int) -> None:
+        self._index_word().value = index << _NUM_TAG_BITS | _TAG_MASK
+
+    def _index_word(self) -> ctypes.c_size_t:
+        items, index = _frame_words(self._frame, [self._slot, self._slot + 1])
+        if items.value & ~_TAG_MASK != id(self._items) or index.value & _TAG_MASK != _TAG_MASK:
+            raise AssertionError("the loop has ended")
+        return index
 
 
 UNSET: Any = type("Unset", (), {"__repr__": lambda _: "UNSET"})()  # stands for a variable that has no value
@@ -224,10 +264,13 @@ def _local_names(code: CodeType) -> tuple[str, ...]:
 
 
 def _read_frame_slots(frame: FrameType, indices: range | list[int]) -> list[Any]:
-    start = _frame_data_address(frame) + _first_local_slot() * _POINTER_BYTES
-    # Python 3.14 stores flags in the two lowest bits of an address.
-    addresses = [ctypes.c_size_t.from_address(start + index * _POINTER_BYTES).value & ~3 for index in indices]
+    addresses = [word.value & ~_TAG_MASK for word in _frame_words(frame, indices)]
     return [ctypes.cast(address, ctypes.py_object).value if address else UNSET for address in addresses]
+
+
+def _frame_words(frame: FrameType, indices: range | list[int]) -> list[ctypes.c_size_t]:
+    start = _frame_data_address(frame) + _first_local_slot() * _POINTER_BYTES
+    return [ctypes.c_size_t.from_address(start + index * _POINTER_BYTES) for index in indices]
 
 
 def _frame_data_address(frame: FrameType) -> int:
@@ -242,7 +285,7 @@ def _first_local_slot() -> int:
     def find(marker: object) -> int:
         address = _frame_data_address(sys._getframe())
         for index in range(32):
-            if ctypes.c_size_t.from_address(address + index * _POINTER_BYTES).value & ~3 == id(marker):
+            if ctypes.c_size_t.from_address(address + index * _POINTER_BYTES).value & ~_TAG_MASK == id(marker):
                 return index
         raise AssertionError("the frames of this Python have an unknown layout")
 

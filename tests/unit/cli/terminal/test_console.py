@@ -62,15 +62,6 @@ def without_times(stream: io.StringIO) -> list[str]:
     return [re.sub(r"^\d\d:\d\d:\d\d ", "TIME ", line) for line in stream.getvalue().splitlines()]
 
 
-@pytest.mark.parametrize("can_read_stack", [True, False])
-def test_first_lines_warn_if_loops_cannot_be_read(can_read_stack: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paceline.cli.terminal.console.CAN_READ_STACK", can_read_stack)
-    console, stream = plain_console()
-    console(Started("runs/a", []))
-    console(Started("runs/a", []))  # after a failover
-    assert stream.getvalue().count("CPython 3.11 to 3.14") == (not can_read_stack)
-
-
 def test_plain_output_has_progress_line_every_ten_seconds() -> None:
     console, stream = plain_console(tick_s=1.0)
     console(Started("runs/a", []))

@@ -126,3 +126,17 @@ def test_rewound_count_gives_numbers_again():
     numbers = itertools.count(7)
     rewind_iterator(numbers, 2)
     assert [next(numbers), next(numbers)] == [2, 3]
+
+
+@pytest.mark.parametrize("kind", [list, tuple])
+@pytest.mark.parametrize(("position", "expected"), [(1, "abbcd"), (3, "abd"), (4, "ab")])
+def test_loop_over_sequence_moves_forth_and_back(kind: type, position: int, expected: str) -> None:
+    """Python 3.15 has no iterator for such a loop."""
+    seen = ""
+    for letter in kind("abcd"):
+        seen += letter
+        if seen == "ab":
+            name, scope = [*user_scopes_on_stack().items()][-1]
+            assert loop_positions({name: scope}) == {name: [[2]]}
+            assert not restore_loop_positions({name: scope}, {name: [[position]]}, is_within_epoch=False)
+    assert seen == expected
