@@ -22,7 +22,7 @@ from paceline.cli.parsing.script import resolve_new_run
 from paceline.cli.terminal.output import print_error
 from paceline.core.patches import patch_list
 from paceline.core.process import process_context as contexts
-from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.entrypoint import MODULE_FLAG, Script, find_command
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import PacelineError, UsageError
 from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE
@@ -39,7 +39,9 @@ def _exec_script(program: Script, directory: str, environment: Mapping[str, str]
     sys.stderr.flush()
     os.chdir(directory)
     keep_children_after_exit()  # or the closing of its sockets at exec would kill this process too
-    os.execve(sys.executable, [sys.executable, "-u", str(program.path), *program.args], environment)
+    python = [] if find_command(str(program.path)) else [sys.executable, "-u"]
+    command = [*python, str(program.path), *program.args]
+    os.execvpe(command[0], command, environment)
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -190,7 +190,7 @@ MISUSES = {
     "no workers": (["--workers", "0", "train.py"], "workers is 0; it must be 1 or more"),
     "a word for a number": (["--workers", "two", "train.py"], "--workers is 'two'; it must be an integer"),
     "an unknown flag": (["--wrokers", "2", "train.py"], "fix:   paceline run --json --workers 2 train.py"),
-    "a missing script": (["trian.py"], "fix:   paceline run --json train.py"),
+    "a missing script": (["trian.py"], "fix:   paceline run --json path/to/trian.py"),
     "no script": ([], "no script is given"),
 }
 

@@ -52,7 +52,7 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
         if threads.isdecimal():
             processes += f" with {count_with_plural_noun(int(threads), 'thread')}" + " each" * (job.processes > 1)
         processes += f" and {count_with_plural_noun(job.servers, 'server')}" if job.servers else ""
-        command = join_words(["python", str(program.path), *program.args])
+        command = join_words(program.plain_command)
         verb = "would have Ray start" if job.engine == "ray" else "would start"
         processes += " over SSH" * (job.engine == "ssh")
         screen.print(f"\n{verb} {processes}: {command}", soft_wrap=True)

@@ -14,7 +14,7 @@ from paceline.cli.parsing.options import (
     option_to_flag,
 )
 from paceline.config import Job
-from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.entrypoint import MODULE_FLAG, find_command
 
 _MAX_NAME_LENGTH = 40  # limit on the length of a job's name; Kubernetes operators for Ray and torchrun accept 47
 LAUNCHER_OPTIONS = ("workers", "engine", "ray_address")  # options that torchrun or Ray sets in the exported job
@@ -29,6 +29,8 @@ def torchrun_script_args(job: Job, command: Sequence[str]) -> list[str]:
         command = [MODULE_FLAG, _DDP_SCRIPT_RUNNER, *command]
     words = [*map(escape_dollars, command)]
     # Without "--", torchrun rejects script flags such as --n or --log as ambiguous abbreviations of its own flags.
+    if find_command(command[0]):
+        return ["--no-python", "--", *words]
     return [MODULE_FLAG, "--", *words[1:]] if words[0] == MODULE_FLAG else ["--", *words]
 
 

@@ -40,7 +40,7 @@ from paceline.config.ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.entrypoint import MODULE_FLAG, Script, find_command
 from paceline.core.process.file_snapshot import (
     SNAPSHOT_DOCUMENT,
     FileSnapshot,
@@ -329,7 +329,7 @@ def check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> Non
 
 def check_working_directory(run_files: RunDirectoryContents, script: str | None, command_words: Sequence[str]) -> None:
     """Raises UsageError with a ``cd`` command if the script exists only in the directory where the run was started."""
-    if script is None or script == MODULE_FLAG or Path(script).exists():
+    if script is None or script == MODULE_FLAG or Path(script).exists() or find_command(script):
         return
     for directory in run_files.directory.resolve().parents[1:]:
         if (directory / script).exists():

@@ -39,7 +39,7 @@ from paceline.core.checkpoint.checkpoint_format import parse_step_and_attempt
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
-from paceline.core.process.entrypoint import Script
+from paceline.core.process.entrypoint import Script, find_command
 from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.errors import ConfigError, Interrupted, PacelineError, ScriptError, UsageError
@@ -190,6 +190,8 @@ def torchrun_command(job: Job, program: Script) -> str:
     words = [word.replace("$", "$$") for word in (str(program.path), *program.args)]  # torchrun turns $$ into $
     if job.is_ddp_script:
         words = ["-m", "--", "paceline.cli.torchrun_rank", *words]
+    elif find_command(str(program.path)):
+        words = ["--no-python", *words]
     return join_words(["torchrun", "--nproc-per-node", str(job.processes), *words])
 
 

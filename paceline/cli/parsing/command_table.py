@@ -105,8 +105,8 @@ Example:
         flags_in_short_help=tuple(_SHORT_RUN_DESCRIPTIONS),
         short_descriptions=_SHORT_RUN_DESCRIPTIONS,
         notes_in_full_help="""\
-Write paceline's options before SCRIPT. Options after it go to the script, unless only paceline has them, such as
---workers.
+Write paceline's options before SCRIPT. Every word after it goes to the script.
+SCRIPT may also be an installed command: paceline run trl sft --config sft.yaml
 Each option can also be set by a variable (PACELINE_WORKERS=4) or by --config, which takes the config.toml of a run.
 The flags of torchrun and accelerate launch work too: --nproc-per-node 4.""",
     ),

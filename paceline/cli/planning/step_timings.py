@@ -93,7 +93,7 @@ def read_measured_runs(runs: Sequence[RunDirectoryContents]) -> list[MeasuredRun
 
 def suggested_measurement_command(settings: Mapping[str, object]) -> str:
     """Returns the command that trains the script with 1, 2 and 4 workers."""
-    script = settings.get("script") or "train.py"
+    script = settings.get("script") or "SCRIPT"
     args = settings.get("args")
     words = [str(script), *(map(str, args) if isinstance(args, tuple) else ())]
     return join_words(["paceline", "compare", "--pace", "sync", "--workers", "1,2,4", "--threads", "1", *words])

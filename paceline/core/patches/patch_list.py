@@ -419,6 +419,14 @@ SPAWNED_RANKS = Patch(
     why="mp.spawn uses paceline's workers as its ranks. If a script creates a process group without mp.spawn, every "
     "worker runs the script. Starting ranks with mp.Process is refused",
 )
+LAUNCHED_SCRIPTS = Patch(
+    *_in_each("subprocess", "run call Popen.__init__"),
+    *_in_each("os", "execv execve system"),
+    "torch.distributed.launcher.api:launch_agent",
+    "accelerate.commands.launch:simple_launcher",
+    when="in each worker of an installed command, or of -m with an installed package",
+    why="the worker itself runs the script that the command launches, so all workers train one model",
+)
 IMPORTED_SETTINGS = Patch(
     "importlib._bootstrap:_load_unlocked",
     when="in scripts with mp.spawn",

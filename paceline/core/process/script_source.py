@@ -7,15 +7,18 @@ import os
 import re
 import sys
 import warnings
+import zipfile
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder
 from itertools import accumulate
 from pathlib import Path
 
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
+from paceline.core.process.main_module import script_import_directory
 
 # The search fully parses this many bytes of source, starting with the modules nearest to the script. In further modules
 # it parses only import statements, since parsing a large package (beside the script, or installed with
@@ -152,14 +155,14 @@ def _walk_without_names(statements: Iterable[ast.stmt]) -> list[ast.AST]:
 def find_imported_names(program: Script, libraries: Collection[str]) -> set[str]:
     """Returns the dotted names that the script and the user's own modules import, or access on an imported name.
 
-    A module is the user's own if it is beside the script, in the package that ``-m`` runs, or outside site-packages
-    (PYTHONPATH, an editable install). The packages in ``libraries`` are never read, wherever they are.
+    A module is the user's own if it is beside the script, in the package of ``-m`` or of an installed command, or
+    outside site-packages (PYTHONPATH, an editable install). The packages in ``libraries`` are never read.
     """
     main = find_script_file(program)
     if main is None:
         return set()
-    module = program.args[0] if str(program.path) == MODULE_FLAG else ""
-    directory = Path.cwd() if module else main.resolve().parent
+    module = program.module
+    directory = Path(script_import_directory(str(program.path)))
 
     def find_own_files(name: str) -> list[Path]:
         package = name.partition(".")[0]
@@ -198,25 +201,67 @@ def files_run_by_import(directory: Path, name: str) -> Iterator[Path]:
 
 
 def find_script_file(program: Script) -> Path | None:
-    """Returns the script's file, or None if it does not exist. For a directory, returns the ``__main__.py`` in it."""
+    """Returns the script's file, or None if it does not exist. For a directory, returns the ``__main__.py`` in it;
+    for an installed command, the module of its function."""
     if str(program.path) == MODULE_FLAG:
-        return _find_module_file(program.args[0]) if program.args else None
+        return _find_main_file(program.module)
+    if module := program.module:
+        spec = _find_spec(module, sys.path)
+        return Path(spec.origin) if spec and spec.origin else None
     path = program.path.absolute()
     file = path / "__main__.py" if path.is_dir() else path
     return file if file.is_file() else None
 
 
-def _find_module_file(name: str) -> Path | None:
-    """Returns the file that ``python -m NAME`` would run. Imports nothing."""
-    path: Sequence[str] | None = [os.getcwd(), *sys.path]
-    origin = None
+def _find_main_file(name: str) -> Path | None:
+    """Returns the file that ``python -m NAME`` would run."""
+    spec = _find_spec(name, [os.getcwd(), *sys.path])
+    if spec is not None and spec.submodule_search_locations is not None:
+        return None if name.endswith("__main__") else _find_main_file(f"{name}.__main__")
+    return Path(spec.origin) if spec and spec.origin else None
+
+
+def _find_spec(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+    """Like ``importlib.util.find_spec``, but does not import the module's packages."""
+    spec = None
     for full_name in accumulate(name.split("."), "{}.{}".format):
-        specs = (finder.find_spec(full_name, path) for finder in sys.meta_path)
-        spec = next(filter(None, specs), None) if path is not None else None
-        if spec is None:
+        if path is None or not (last_part := full_name.rpartition(".")[2]):
             return None
-        path = spec.submodule_search_locations
-        origin = spec.origin
-    if path is not None:
-        return None if name.endswith("__main__") else _find_module_file(f"{name}.__main__")
-    return Path(origin) if origin else None
+        # For a namespace package with a dotted name, ``PathFinder`` would need the parent in ``sys.modules``.
+        spec = PathFinder.find_spec(last_part, path) if "." in full_name else None
+        specs = (finder.find_spec(full_name, path) for finder in sys.meta_path)
+        if (spec := spec or next(filter(None, specs), None)) is None:
+            return None
+        path = spec.submodule_search_locations and [*spec.submodule_search_locations]
+    return spec
+
+
+def find_syntax_error(program: Script) -> SyntaxError | None:
+    """Compiles the script, and the modules in its directory that it imports unconditionally."""
+    directory = Path(script_import_directory(str(program.path)))
+    files = [file for file in [find_script_file(program)] if file and not _is_binary_program(file)]
+    remaining_bytes = MAX_FULLY_PARSED_BYTES
+    for file in files:  # the loop appends to ``files``
+        if remaining_bytes < 0:
+            break
+        try:
+            content = file.read_bytes()
+            with warnings.catch_warnings(action="ignore"):  # Python warns when it runs the file
+                compile(content, str(file), "exec", dont_inherit=True)
+        except SyntaxError as error:
+            error.filename = error.filename or str(file)
+            return error
+        except (OSError, ValueError, RecursionError):  # the workers report these
+            continue
+        remaining_bytes -= len(content)
+        imports = _collect_mentions(
+            statement for statement in parse_statements(content) if isinstance(statement, ast.Import | ast.ImportFrom)
+        )
+        names = (name for name in imports.imports if name.partition(".")[0] not in sys.stdlib_module_names)
+        imported = imports.relative_import_files(file).union(*(files_run_by_import(directory, name) for name in names))
+        files += sorted(imported.difference(files))
+    return None
+
+
+def _is_binary_program(file: Path) -> bool:
+    return file.name.endswith((".pyc", *EXTENSION_SUFFIXES)) or zipfile.is_zipfile(file)

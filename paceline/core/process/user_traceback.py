@@ -33,7 +33,8 @@ def format_user_traceback(error: BaseException) -> str:
     trace.stack[:] = [frame for frame in trace.stack if frame.filename != patch.__file__]
     files = [frame.filename for frame in trace.stack]
     user_indices = [index for index, file in enumerate(files) if is_user_file(file)]
-    non_paceline_indices = [index for index, file in enumerate(files) if not is_paceline_file(file)]
+    start = max((index for index, frame in enumerate(trace.stack) if frame.name == "run_as_main"), default=0)
+    non_paceline_indices = [index for index in range(start, len(files)) if not is_paceline_file(files[index])]
     if not non_paceline_indices and isinstance(error, SyntaxError):
         return "".join(trace.format_exception_only())  # a syntax error in the script itself
     keep_start = max(user_indices[-1:] + non_paceline_indices[:1], default=0)

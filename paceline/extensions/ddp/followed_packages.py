@@ -9,6 +9,7 @@ from types import FrameType
 
 from paceline.core.interpreter.bytecode import innermost_loop_head
 from paceline.core.interpreter.stack_frames import is_user_code, script_frames
+from paceline.core.process.main_module import COMMAND_MODULE_VARIABLE
 from paceline.core.process.user_traceback import add_user_code
 from paceline.core.variables.object_attributes import is_captured_library
 from paceline.extensions.ddp.libraries import ADAPTED_PACKAGES
@@ -22,12 +23,13 @@ def is_followed(frame: FrameType) -> bool:
 
 
 def follow_running_packages() -> list[str]:
-    """Follows the package of ``python -m``, and each package that has an open loop around the caller. Returns a
-    description of the open loops that remain out of reach."""
+    """Follows the package of ``python -m`` or of an installed command, and each package that has an open loop around
+    the caller. Returns a description of the open loops that remain out of reach."""
+    main_names = ("__main__", module_globals(sys.modules["__main__"]).get(COMMAND_MODULE_VARIABLE, "__main__"))
     unfollowed = []
     for frame in script_frames():
         code = frame.f_code
-        is_main = frame.f_globals.get("__name__") == "__main__"
+        is_main = frame.f_globals.get("__name__") in main_names
         if is_user_code(code) or not (is_main or innermost_loop_head(code, frame.f_lasti) is not None):
             continue
         if not _follow_package(frame) and is_main:

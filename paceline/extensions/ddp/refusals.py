@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, NoReturn
 
 from paceline.config import Job
+from paceline.core.process.entrypoint import find_command
 from paceline.errors import ConfigError, UsageError
 
 _WHOLE_MODEL_REASON = "with paceline's, every worker has the whole model, and all ranks take part in every collective"
@@ -53,6 +54,7 @@ def torchrun_command() -> str:
     """Returns the command that runs this script under torchrun."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     script = ["-m", spec.name.removesuffix(".__main__")] if spec else sys.argv[:1]
+    script = ["--no-python", *script] if find_command(script[0]) else script
     return shlex.join(["torchrun", "--nproc-per-node", os.environ["WORLD_SIZE"], *script, *sys.argv[1:]])
 
 

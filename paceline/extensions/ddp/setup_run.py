@@ -11,13 +11,16 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 from paceline.core.patches import patch_list
+from paceline.core.process.entrypoint import Script
 from paceline.core.process.machine_directories import cache_home, find_roots, hugging_face_home
 from paceline.core.process.main_module import run_as_main
 from paceline.core.process.sandboxed_run import disable_trackers
 from paceline.core.process.user_traceback import is_called_by_script, is_user_file
+from paceline.extensions.ddp.launched_scripts import follow_launches
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
 from paceline.system.file_io import WRITE_FLAGS
 from paceline.system.paths import realpath
@@ -46,6 +49,7 @@ def run_setup(script: str, args: Sequence[str], num_ranks: int) -> NoReturn:
     install_process_group(make_group, peers, lambda _: None, insecure=False)
     patch_list.DATA_PARALLEL.replace("__init__", _exit_process)
     patch_list.SETUP_END.wrap("backward", _exit_process)
+    follow_launches(Script(Path(script), tuple(args)), lambda: False)
     _WriteGuard().install()
     threading.Thread(target=_exit_when_idle, name="paceline-setup", daemon=True).start()
     try:

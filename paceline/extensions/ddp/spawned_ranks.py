@@ -14,7 +14,9 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from importlib import import_module
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from types import FunctionType
 from typing import Any, Literal, NoReturn
 
@@ -24,7 +26,7 @@ import torch.distributed as dist
 
 from paceline.core.data.seeds import seed_all
 from paceline.core.patches import patch_list
-from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.entrypoint import MODULE_FLAG, Script, find_command
 from paceline.core.process.main_module import run_as_main, script_import_directory
 from paceline.core.process.script_children import exit_forks_at_end
 from paceline.core.process.user_traceback import is_user_file
@@ -59,7 +61,7 @@ class SpawnRunner:
         self._worker = worker
         self._script = script
         self._args = args
-        self._python_command = join_words(["python", script, *args])
+        self._python_command = join_words(Script(Path(script), tuple(args)).plain_command)
         path = [script_import_directory(script), *(entry or os.getcwd() for entry in sys.path)]
         self._inherited = InheritedState(path, [*args[script == MODULE_FLAG :]], worker.share_secrets)
         self._importer = ScriptImporter(path, worker.runtime.show_notice)
@@ -235,6 +237,8 @@ class SpawnRunner:
     def _import_script(self) -> None:
         if self._script == MODULE_FLAG:
             self._importer.import_module(self._args[0])
+        elif command := find_command(self._script):
+            import_module(command.module)
         else:
             self._importer.import_file(os.path.join(self._inherited.first_directory, self._script))
 

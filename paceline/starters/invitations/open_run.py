@@ -7,7 +7,9 @@ import platform
 import shlex
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
+from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.errors import Interrupted, format_warning
 from paceline.network.shared_port import split_host_and_port
@@ -35,7 +37,7 @@ class OpenRun:
         offer = RunOffer(
             platform.node(),
             config.run_directory.name,
-            shlex.join(["python", config.machine.script, *config.machine.args]),
+            shlex.join(Script(Path(config.machine.script), config.machine.args).plain_command),
             find_requirements(modules),
             tuple(files),
             tuple(config.variables or ()),

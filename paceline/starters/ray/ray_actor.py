@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from paceline.config.forwarded_variables import EncodedVariables, environment_with
-from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.entrypoint import MODULE_FLAG, find_command
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import start_module_process
@@ -75,6 +75,6 @@ def _find_working_directory(task: RemoteProcessTask, driver_directory: str) -> s
                 return directory
         elif (Path(directory) / task.script).exists():
             return directory
-    if task.script == MODULE_FLAG:  # the module is in neither directory, but may be installed
+    if task.script == MODULE_FLAG or find_command(task.script):  # in neither directory, but maybe installed
         return os.getcwd()
     raise FileNotFoundError(f"node {socket.gethostname()} has no {task.script} in {driver_directory} or {os.getcwd()}")

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
+from itertools import pairwise
 from pathlib import Path
 
 from paceline.hosts.files.file_listing import is_python_environment
@@ -181,7 +182,7 @@ def _paths_in_dist_record(metadata: Path) -> list[str]:
 
 def imported_third_party_packages(files: Sequence[str]) -> list[str]:
     """Returns the installed packages that ``files`` import unconditionally. Leaves out the standard library and
-    ``files`` themselves."""
+    ``files`` themselves, unless they belong to an installed package, as those of a command do."""
     names = set[str]()
     for file in files:
         with suppress(OSError, SyntaxError, ValueError):
@@ -192,6 +193,9 @@ def imported_third_party_packages(files: Sequence[str]) -> list[str]:
                     names.add(node.module)
     local_names = {part.removesuffix(".py") for file in files for part in Path(file).parts}
     packages = {name.partition(".")[0] for name in names} - local_names - sys.stdlib_module_names - {"__main__"}
+    for parent, name in (pair for file in files for pair in pairwise(Path(file).parts)):
+        if parent in ("site-packages", "dist-packages") and name.removesuffix(".py").isidentifier():
+            packages.add(name.removesuffix(".py"))
     return sorted(name for name in packages if find_spec(name) is not None)
 
 

@@ -165,20 +165,6 @@ def test_script_failure_hints_at_bad_command_line(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("args", "noted"),
-    [(("--pace", "async"), ""), (("--lr", "1", "--pce", "async"), "--pce"), (("--epochs", "3"), "")],
-)
-def test_run_warns_early_of_misspelled_option(
-    args: tuple[str, ...], noted: str, workdir: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (workdir / "train.py").write_text("import argparse")
-    assert run(FakeEngine(), "train.py", *args) == 0
-    note = f"warning: {noted} is passed to train.py; did you mean --pace?"
-    notes = [line for line in capsys.readouterr().out.splitlines() if line.startswith("warning: ")]
-    assert notes == ([note] if noted else [])
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "message"),
@@ -258,10 +244,11 @@ def test_command_line_script_overrides_config_script(workdir: Path) -> None:
 @pytest.mark.parametrize(
     ("script", "message"),
     [
-        ("trian.py", "did you mean 'train.py'?"),
+        ("trian.py", " has train.py\n"),
+        ("train", "did you mean 'train.py'?"),
         ("train.ipynb", "jupyter nbconvert --to script train.ipynb"),
-        ("sub/mne.py", "did you mean 'sub/mine.py'?"),
-        ("sub", "did you mean 'sub/mine.py'?"),
+        ("sub/mne.py", "sub has mine.py\n"),
+        ("sub", "sub has mine.py\n"),
         ("python", "fix:   paceline run train.py"),
         ("-m", "'train.py' is a file, not a module\nfix:   paceline run train.py"),
         ("absent/train.py", "script 'absent/train.py' does not exist"),
