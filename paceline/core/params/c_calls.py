@@ -35,9 +35,14 @@ def address_of(tensor: torch.Tensor, dtype: torch.dtype, numel: int = 0) -> int:
 
 
 def view_as_array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
-    """Like ``tensor.numpy()``, for a tensor that may be the script's. That call forbids resizing the storage, which
-    the observers of quantization-aware training do. Drop the array before the script continues."""
-    return (from_dlpack(to_dlpack(tensor)) if type(tensor) is torch.Tensor else tensor).numpy()
+    """Like ``tensor.numpy()``, for a tensor that may be the script's. Drop the array before the script continues."""
+    return alias_storage(tensor).numpy()
+
+
+def alias_storage(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the same memory under another storage, so that ``numpy()`` leaves the script's own storage resizable.
+    The observers of quantization-aware training resize theirs."""
+    return from_dlpack(to_dlpack(tensor)) if type(tensor) is torch.Tensor else tensor
 
 
 def is_c_array(tensor: torch.Tensor | None, dtype: torch.dtype) -> bool:
