@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 
 import psutil
@@ -64,15 +65,23 @@ def count_gpus() -> int:
     for node in Path("/sys/class/kfd/kfd/topology/nodes").glob("*/properties"):  # lists AMD GPUs, and also CPUs
         with suppress(OSError):
             count += re.search(r"^simd_count [1-9]", node.read_text(encoding="utf-8"), re.MULTILINE) is not None
-    return count if visible is None else min(count, len(list(filter(None, visible.split(",")))))
+    if visible is None:
+        return count
+    # CUDA ignores an invalid entry, such as -1, and all after it.
+    return min(count, len([*takewhile(lambda entry: entry.strip()[:1].isalnum(), visible.split(","))]))
 
 
 def has_nvidia_driver() -> bool:
-    return Path("/dev/nvidiactl").exists() or (sys.platform == "win32" and _count_nvidia_gpus() > 0)
+    return Path("/dev/nvidiactl").exists() or (_has_windows_driver() and _count_nvidia_gpus() > 0)
+
+
+def _has_windows_driver() -> bool:
+    """True on Windows and in WSL, where no file lists the GPUs."""
+    return sys.platform == "win32" or Path("/dev/dxg").exists()
 
 
 def _count_nvidia_gpus() -> int:
-    if sys.platform == "win32":
+    if _has_windows_driver():
         with suppress(OSError, subprocess.SubprocessError):
             listing = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, timeout=10, check=True)
             return sum(line.startswith(b"GPU ") for line in listing.stdout.splitlines())
