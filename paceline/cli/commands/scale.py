@@ -14,17 +14,15 @@ from paceline.cli.commands.scale_machines import MachineScaler
 from paceline.cli.parsing.options import Flags, int_option, resolve_options, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
-from paceline.config import Job
 from paceline.config.forwarded_variables import format_export_command, missing_names
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.core.launcher.scale_handler import format_count_with_noun
-from paceline.core.process.process_config import decode_job
 from paceline.errors import HostError, UsageError
 from paceline.protocol.hosts.member_table import FIRST_HOST
 from paceline.protocol.messages import AnyMessage, ScaleRequest, ScaleResponse
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running
 from paceline.run_lock import agent_directory, is_locked
-from paceline.starters.agent.agent_config import AgentConfig, load_agent_config, plans_growth
+from paceline.starters.agent.agent_config import load_agent_config
 from paceline.starters.ssh.remote_hosts import load_run_hosts
 from paceline.starters.ssh.scale_hosts import (
     check_can_restart,
@@ -82,7 +80,6 @@ def _scale_hosts(run: RunDirectoryContents, hosts: str) -> int:
         pythons = runner.sync_hosts(print, skipped=members)
         MachineScaler(config, {host: python.command for host, python in pythons.items()}).scale(workers_by_name)
         print(f"the run continues with {format_count_with_noun(job.workers, 'worker')} on {hosts}")
-        _note_missing_allreduce(config, job)
         return 0
     check_can_restart(job, reason)
     runner.sync_hosts(print)
@@ -91,16 +88,6 @@ def _scale_hosts(run: RunDirectoryContents, hosts: str) -> int:
     exit_code = _print_response(run, request_restart(run.directory, hosts))
     print(f"all scripts start again, since {reason}")
     return exit_code
-
-
-def _note_missing_allreduce(config: AgentConfig, new_job: Job) -> None:
-    job = decode_job(config.encoded_job)
-    is_plain_sync = job.pace.averages_gradients and job.codec == "none" and not (job.servers or job.batches_per_step)
-    if is_plain_sync and job.workers <= 2 < new_job.workers and not plans_growth(job, config.table):
-        print(
-            "note: all gradients pass through the first machine. For an all-reduce: paceline stop; paceline resume. "
-            f"A run that starts with --max-workers {job.worker_limit} needs no restart for that"
-        )
 
 
 def move_run_back(run: RunDirectoryContents, hosts: str) -> int:

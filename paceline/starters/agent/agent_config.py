@@ -80,13 +80,6 @@ class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
             (self.agent_directory / AGENT_CONFIG_FILE).unlink()
 
 
-def plans_growth(job: Job, table: MemberTable) -> bool:
-    """True if the first machine's workers keep their proxies for a later all-reduce, even if they need none now. Such
-    workers cannot check the first step, so the user must have shown that machines will be added."""
-    is_expected = job.open or job.max_workers is not None or set(table.initial_host_by_rank) == {FIRST_HOST}
-    return is_expected and job.check_first_step != "error"
-
-
 def has_embedding_servers(run_directory: Path) -> bool:
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((run_directory / "run.json").read_bytes(), type=RunInfo).has_embedding_servers

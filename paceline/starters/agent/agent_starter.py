@@ -27,7 +27,7 @@ from paceline.protocol.hosts.local_ranks import list_local_ranks
 from paceline.protocol.hosts.member_table import MachineReport, Member, MemberTable
 from paceline.protocol.hosts.restart_policy import choose_server_hosts, choose_stage_hosts
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.agent.agent_config import AgentConfig, plans_growth
+from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_messages import HOST_UNREACHABLE_EXIT_CODE, StartWorker, TrainingProgress
 from paceline.starters.agent.cluster_monitor import ClusterMonitor, never_connected_error
 from paceline.starters.agent.move_gate import MoveGate
@@ -131,7 +131,7 @@ class AgentStarter:
         """Workers prepare for a later all-reduce if this exceeds their number. A rank that moves to an invited machine
         counts as a new worker; without an all-reduce, its averages could neither overlap nor change their codec."""
         job = self._job
-        if not (self._can_grow and plans_growth(self._requested_job, self._cluster.table)):
+        if not self._can_grow:
             return 0
         return job.worker_limit + (job.is_ddp_script and job.open and job.workers > 1 and job.pace.averages_parameters)
 
