@@ -58,9 +58,9 @@ def test_codec_compresses_traffic_and_training_converges(pace: str, runner: Runn
 
 
 @pytest.mark.long
-def test_codec_warns_once_of_bfloat16_model(runner: Runner, hosts: tuple[Host, Host]) -> None:
-    runner.write("train.py", TRAIN.replace("torch.manual_seed(0)", "torch.set_default_dtype(torch.bfloat16)"))
+def test_codec_warns_once_of_float64_model(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("train.py", TRAIN.replace("torch.manual_seed(0)", "torch.set_default_dtype(torch.float64)"))
     first, second = start(runner, hosts, "train.py", PACELINE_CODEC="int4", PACELINE_STEPS="2")
     peer_result, ended = second.end(), first.end()
     assert (ended.code, peer_result.code) == (0, 0), ended.err + peer_result.err
-    assert (ended.out + ended.err).count("--codec int4 does not compress the gradients of bfloat16 parameters") == 1
+    assert (ended.out + ended.err).count("--codec int4 does not compress the gradients of float64 parameters") == 1

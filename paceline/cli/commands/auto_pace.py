@@ -186,7 +186,7 @@ def _explain_choice(choice: PaceChoice, cluster: ClusterMeasurement, refusal: st
     if choice.codec != "none":
         text += f", or {format_seconds(transfer_s(choice.codec))} with {choice.codec}"
     text += f" ({8e-6 * cluster.link_bytes_per_s:,.1f} Mbit/s, round trip {format_seconds(cluster.round_trip_s)})"
-    route = cluster.choose_route(choice.codec, averages_parameters=choice.pace.averages_parameters)
+    route = cluster.choose_route(averages_parameters=choice.pace.averages_parameters)
     if route != Route.MESH and not cluster.num_server_hosts:
         text += ", through the first machine"
     if refusal:

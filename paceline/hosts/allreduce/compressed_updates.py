@@ -29,7 +29,7 @@ def make_update_codec(job: Job) -> Codec | None:
 
 
 def can_compress(dtype: torch.dtype) -> bool:
-    """True for the dtypes that local steps compress. Other paces compress only float32."""
+    """True for the dtypes that an all-reduce and local steps compress. Otherwise, only float32 is compressed."""
     return ACCUMULATION_DTYPES.get(dtype, dtype) == torch.float32
 
 

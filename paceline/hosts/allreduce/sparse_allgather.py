@@ -124,7 +124,8 @@ class SparseAllGather:
         total = sum(gradient.encoded_indices.shape[0] for gradient in gradients)
         offset = 0
         stop = 0
-        if any(gradient.is_coalesced for gradient in gradients) or total > self._param_entry.num_sparse_rows:
+        has_16_bits = self._average_values.dtype in ACCUMULATION_DTYPES  # such rows are summed in 32 bits
+        if has_16_bits or any(each.is_coalesced for each in gradients) or total > self._param_entry.num_sparse_rows:
             sources = [gradient.decoded for gradient in gradients]
             write_sparse_gradient(
                 average_sparse_gradients(sources, coefs, self._param_entry),

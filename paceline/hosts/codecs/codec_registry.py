@@ -26,6 +26,6 @@ def uncompressed_dtypes_warning(name: str, layout: FlatLayout, *, compresses_16_
     dtype_names = format_names(sorted(str(dtype).removeprefix("torch.") for dtype in dtypes))
     return format_warning(
         f"--codec {name} does not compress the gradients of {dtype_names} parameters",
-        why="a codec compresses only float32, and 16-bit parameters with local:H or overlap:H and no servers",
+        why="a codec compresses only float32, and 16-bit values if the machines all-reduce them",
         fix="keep the trained parameters in float32; torch.autocast still computes in bfloat16",
     )

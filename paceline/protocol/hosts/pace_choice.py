@@ -48,7 +48,7 @@ class ClusterMeasurement:
     compressible_bytes: int  # the dense float32 gradients of a step
     other_bytes: int = 0
     num_server_hosts: int = 0  # 0 if the hosts all-reduce
-    half_precision_bytes: int = 0  # only local steps compress and all-reduce these
+    half_precision_bytes: int = 0  # only an all-reduce and local steps compress these
     route: Route = Route.MESH  # of local steps
     has_same_arithmetic: bool = True  # hosts all-reduce gradients only if they compute the same bits
 
@@ -56,12 +56,10 @@ class ClusterMeasurement:
     def can_overlap(self) -> bool:
         return self.route != Route.COORDINATOR and not self.num_server_hosts
 
-    def choose_route(self, codec: str, *, averages_parameters: bool) -> Route:
+    def choose_route(self, *, averages_parameters: bool) -> Route:
         if averages_parameters:
             return self.route
-        must_round_once = self.half_precision_bytes and (len(self.step_s_by_host) > 2 or codec != "none")
-        has_mesh = self.route == Route.MESH and self.has_same_arithmetic and not must_round_once
-        return Route.MESH if has_mesh else Route.COORDINATOR
+        return Route.MESH if self.route == Route.MESH and self.has_same_arithmetic else Route.COORDINATOR
 
     @property
     def step_times_s(self) -> list[float]:
@@ -75,15 +73,17 @@ class ClusterMeasurement:
         """Predicts the time to exchange the whole model once, without round trips."""
         num_hosts = len(self.step_s_by_host)
         num_workers = len(self.step_times_s)
+        route = self.choose_route(averages_parameters=averages_parameters)
         num_copies = {
             Route.MESH: 2 * (num_hosts - 1) / num_hosts,
             Route.ONE_REDUCER: num_hosts - 1,  # the first host receives and sends at the same time
             Route.COORDINATOR: 2 * num_workers * (num_hosts - 1) / num_hosts,
-        }[self.choose_route(codec, averages_parameters=averages_parameters)]
+        }[route]
         if self.num_server_hosts:  # the servers receive from all workers, then send to all
             num_copies = 2 * max(1, num_workers / self.num_server_hosts)
         ratio = SIZE_RATIO_BY_CODEC[codec]
-        half_ratio = min(1.0, 2 * ratio) if averages_parameters and not self.num_server_hosts else 1.0
+        compresses_16_bits = (averages_parameters or route == Route.MESH) and not self.num_server_hosts
+        half_ratio = min(1.0, 2 * ratio) if compresses_16_bits else 1.0
         size_bytes = self.compressible_bytes * ratio + self.half_precision_bytes * half_ratio + self.other_bytes
         coding_s = 0.0 if codec == "none" else self.compressible_bytes / CODEC_BYTES_PER_S
         return num_copies * size_bytes / self.link_bytes_per_s + coding_s

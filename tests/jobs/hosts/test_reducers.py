@@ -118,6 +118,26 @@ def test_batch_norm_and_clipping_match_single_host(how: dict[str, bool], seen: T
     assert (seen.norms > 0, seen.left) == ("clip" in how, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("sparse", [False, True], ids=["dense", "sparse"])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_16_bit_gradients_are_summed_in_float32(dtype: torch.dtype, sparse: bool, seen: TrafficCounts) -> None:
+    """A sum in 16 bits would lose both small gradients."""
+    small = torch.finfo(dtype).eps / 2
+
+    def body(run: Any) -> list[float]:
+        table = nn.Embedding(4, 2, sparse=sparse, dtype=dtype)
+        nn.init.zeros_(table.weight)
+        table, optimizer = run.wrap(table, optim.SGD(table.parameters(), lr=1.0))
+        (table(torch.tensor([1])) * (small if run.rank else 1.0) * 3).sum().backward()
+        optimizer.step()
+        return table.weight[:, 0].tolist()
+
+    assert run_remote_and_local(body, PLACEMENTS["3"]) == ([0, -1 - 2 * small, 0, 0],) * 2
+    assert seen.aggregated_pushes == 1
+
+
 # As scripts clip: is what all bring averaged in shares? An average has one factor, and is not made twice in a step.
 AVERAGED = {"by norm": True, "by its own means": False, "in several calls": False, "one drops one after it": False}
 AVERAGED_TOO = dict.fromkeys(["seldom", "by the largest", "order 3"], True)

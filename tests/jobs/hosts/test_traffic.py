@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -25,16 +26,23 @@ COMPRESSION = {"none": 1.0, "int4": 0.145}
 pytestmark = pytest.mark.slow
 
 
-def train(monkeypatch: pytest.MonkeyPatch, *, calls_sum: bool, **options: Any) -> list[tuple[int, float, float]]:
+def train(
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    calls_sum: bool,
+    hosts: Sequence[str] = HOSTS,
+    dtype: torch.dtype = torch.float32,
+    **options: Any,
+) -> list[tuple[int, float, float]]:
     """Trains for an epoch. Returns each host's steps, and how much it has sent and received since run.wrap."""
     traffic = LinkTraffic(monkeypatch)
-    all_wrapped = threading.Barrier(len(HOSTS), action=traffic.clear, timeout=scaled_timeout(60))
+    all_wrapped = threading.Barrier(len(hosts), action=traffic.clear, timeout=scaled_timeout(60))
 
     def body(run: Any) -> int:
-        weights = [nn.Parameter(torch.zeros(NUM_PARAMETERS // 4)) for _ in range(4)]
+        weights = [nn.Parameter(torch.zeros(NUM_PARAMETERS // 4, dtype=dtype)) for _ in range(4)]
         optimizer = optim.SGD(weights, lr=0.1, momentum=0.9)
         scheduler = optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
-        samples: Any = range(STEPS * len(HOSTS))
+        samples: Any = range(STEPS * len(hosts))
         optimizer, loader = run.wrap(optimizer, DataLoader(samples))
         all_wrapped.wait()
         num_steps = 0
@@ -48,10 +56,11 @@ def train(monkeypatch: pytest.MonkeyPatch, *, calls_sum: bool, **options: Any) -
                 run.sum(1)
         return num_steps
 
-    steps = run_job(body, workers=len(HOSTS), elsewhere=True, hosts=HOSTS, **options)
+    steps = run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts, **options)
+    model_bytes = dtype.itemsize * NUM_PARAMETERS
     return [
-        (num_steps, sent / (4 * NUM_PARAMETERS), received / (4 * NUM_PARAMETERS))
-        for num_steps, (sent, received) in zip(steps, traffic.count_bytes(HOSTS).values(), strict=True)
+        (steps[hosts.index(host)], sent / model_bytes, received / model_bytes)
+        for host, (sent, received) in traffic.count_bytes(hosts).items()
     ]
 
 
@@ -91,3 +100,19 @@ def test_allreduce_loads_all_hosts_equally(
     for _, *directions in (first, *others):
         assert all(0.8 * num_averages * allreduce < size < num_averages * allreduce + MESSAGES for size in directions)
     assert max(first[1:]) < min(min(directions) for _, *directions in others) + MESSAGES
+
+
+@pytest.mark.parametrize(
+    ("dtype", "codec", "compression"),
+    [
+        (torch.bfloat16, "none", 1.0),
+        pytest.param(torch.float16, "none", 1.0, marks=pytest.mark.long),
+        pytest.param(torch.bfloat16, "int4", 2 * COMPRESSION["int4"], marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_two_hosts_send_one_16_bit_gradient_each_way(
+    dtype: torch.dtype, codec: str, compression: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _, *directions in train(monkeypatch, calls_sum=False, hosts=("", "", "b", "b"), dtype=dtype, codec=codec):
+        assert all(0.8 * STEPS * compression < size < STEPS * compression + MESSAGES for size in directions)

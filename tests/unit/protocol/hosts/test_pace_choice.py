@@ -96,3 +96,9 @@ def test_speedup_is_below_one_if_link_or_slow_machines_dominate() -> None:
     assert choose_pace(measured(40)).speedup > 2
     assert choose_pace(measured(10), pace=Sync()).speedup < 1
     assert choose_pace(measured(40, speeds=(3, 1, 1))).speedup < 1
+
+
+@pytest.mark.parametrize("codec", ["none", "int8"])
+def test_allreduce_of_16_bit_gradients_is_predicted_like_that_of_local_steps(codec: str) -> None:
+    cluster = replace(measured(100), compressible_bytes=0, half_precision_bytes=1_100_000)
+    assert cluster.transfer_s(codec) == cluster.transfer_s(codec, averages_parameters=True)
