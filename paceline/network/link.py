@@ -214,14 +214,11 @@ class Link:
 
     # --- for the application ---
 
-    def send(
-        self, message: Any, payload: Any = None, timeout_s: float | None = None, *, write_directly: bool = False
-    ) -> None:
+    def send(self, message: Any, payload: Any = None, timeout_s: float | None = None) -> None:
         """Queues a message and its binary ``payload``. Returns before they arrive.
 
         The payload is not copied, and may be sent twice: do not change it before ``flush`` has returned. Blocks while
-        too many messages are unacknowledged. ``write_directly``: write to the socket in the calling thread, which is
-        faster if that thread has nothing else to do. Raises LinkEndedError, TimeoutError, FrameError.
+        too many messages are unacknowledged. Raises LinkEndedError, TimeoutError, FrameError.
         """
         content, size = _encode_message(message, payload)
         with self._state_changed_condition:
@@ -230,7 +227,7 @@ class Link:
                 timeout_s,
             ):
                 raise TimeoutError(f"{self.peer} does not receive what is sent to it")
-            frame = self._queue_message(content, size, write_directly=write_directly)
+            frame = self._queue_message(content, size)
         if frame is not None:
             self._write_or_disconnect(frame)
 
@@ -239,27 +236,27 @@ class Link:
         limit how much it sends ahead of the peer."""
         content, size = _encode_message(message, payload)
         with self._state_changed_condition:
-            frame = self._queue_message(content, size, write_directly=False)
+            frame = self._queue_message(content, size)
         if frame is not None:
             self._write_or_disconnect(frame)
 
-    def _queue_message(self, content: _EncodedMessage, size: int, *, write_directly: bool) -> _OutgoingFrame | None:
+    def _queue_message(self, content: _EncodedMessage, size: int) -> _OutgoingFrame | None:
         """Returns the message's frame if the calling thread must write it. Else wakes the writing thread."""
         if self.end_reason is not None or self._is_closing:
             raise LinkEndedError(self.end_reason or "this process is closing the connection")
         self._send_window.add(content, size)
-        frame = self._frame_for_direct_write(size, write_directly=write_directly)
+        frame = self._frame_for_direct_write(size)
         if frame is None:
             self._writer_wakeup_condition.notify()
         return frame
 
-    def _frame_for_direct_write(self, size_bytes: int, *, write_directly: bool) -> _OutgoingFrame | None:
+    def _frame_for_direct_write(self, size_bytes: int) -> _OutgoingFrame | None:
         """Returns the latest queued message if the calling thread should write it to the socket itself, else None."""
         connection = self._connection
         if connection is None or self._frame_being_written is not None or not self._send_window.has_one_unwritten:
             return None
-        can_write = write_directly or (
-            size_bytes <= MAX_DIRECT_WRITE_BYTES and connection.send_socket.can_write_without_blocking(size_bytes)
+        can_write = size_bytes <= MAX_DIRECT_WRITE_BYTES and connection.send_socket.can_write_without_blocking(
+            size_bytes
         )
         return self._take_next_frame(connection) if can_write else None
 

@@ -60,17 +60,15 @@ DATA_CHECK = {0}
 GRADIENT_CHECKS = {1, 3, 6}
 # The number of workers on each host, the kind of model, the run's options, and the checks that must have run.
 ROUTES = {
-    "mirror": ((1, 1), "dense", "", DATA_CHECK | GRADIENT_CHECKS),
-    "mirror_with_clipping": ((1, 1), "clipped", "", DATA_CHECK | GRADIENT_CHECKS),
-    "mirror_of_two_workers": ((2, 2), "dense", "", DATA_CHECK),
-    "mirror_of_large_model": ((1, 1), "large", "", DATA_CHECK | GRADIENT_CHECKS),
-    "mirror_of_batches": ((1, 1), "dense", "--batches-per-step 2", DATA_CHECK | GRADIENT_CHECKS),
-    "mirror_with_sparse_rows": ((1, 1), "sparse", "", DATA_CHECK | GRADIENT_CHECKS),
-    "reducers": ((1, 1, 1), "dense", "", DATA_CHECK),
+    "reducers": ((1, 1), "dense", "", DATA_CHECK),
+    "reducers_with_clipping": ((1, 1), "clipped", "", DATA_CHECK),
+    "reducers_with_two_workers": ((2, 2), "dense", "", DATA_CHECK),
+    "reducers_with_large_model": ((1, 1), "large", "", DATA_CHECK),
+    "reducers_with_16_bits": ((1, 1, 1), "bfloat16", "", DATA_CHECK),
     "reducers_with_codec": ((1, 1), "dense", "--codec int8", DATA_CHECK),
     "reducers_with_sparse_rows": ((1, 1, 1), "sparse", "", DATA_CHECK),
     "schedule": ((1, 1, 1, 1, 1), "dense", "", DATA_CHECK),
-    "star_of_16_bits": ((1, 1, 1), "bfloat16", "", DATA_CHECK),
+    "star_of_batches": ((1, 1), "dense", "--batches-per-step 2", DATA_CHECK | GRADIENT_CHECKS),
     "star_with_server": ((1, 1), "dense", "--servers 1", DATA_CHECK | GRADIENT_CHECKS),
     "local_steps": ((1, 1), "dense", "--pace local:5", DATA_CHECK),
     "overlapped_local_steps": ((1, 1), "dense", "--pace overlap:5", DATA_CHECK),
@@ -83,7 +81,9 @@ ROUTES = {
 }
 
 
-@pytest.mark.parametrize("route", [pytest.param(r, marks=[pytest.mark.slow] * (r == "mirror")) for r in ROUTES])
+@pytest.mark.parametrize(
+    "route", [pytest.param(r, marks=[pytest.mark.slow] * (r == "reducers")) for r in ROUTES]
+)
 def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path, monkeypatch) -> None:
     if why := unavailable_reason():
         pytest.skip(why)

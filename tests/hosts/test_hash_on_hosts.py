@@ -51,7 +51,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.hosts.allreduce.mirror import Mirror
 
 torch.manual_seed(0)
 loader = DataLoader(torch.randn(60, 8), batch_size=4)
@@ -60,8 +59,6 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 run = paceline.init(min_workers=1, restarts=0, batches_per_step=2, check_first_step="off")
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 schedule = run.wrap(torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9))
-mirrored, apply_step = [], Mirror.apply_step
-Mirror.apply_step = lambda *arguments: mirrored.append(apply_step(*arguments))
 
 
 def die(parameter):
@@ -79,19 +76,19 @@ for epoch in range(2):
         schedule.step()
 values = b"".join(one.numpy().tobytes() for one in model.state_dict().values())
 with open("result", "w") as file:
-    print(hashlib.sha256(values).hexdigest(), len(mirrored), file=file)
+    print(hashlib.sha256(values).hexdigest(), file=file)
 """
 
 
 @pytest.mark.parametrize("victim", [0, 1])
-def test_death_on_either_side_of_mirror_keeps_hash(runner: Runner, hosts: tuple[Host, Host], victim: int) -> None:
+def test_death_on_either_host_keeps_hash(runner: Runner, hosts: tuple[Host, Host], victim: int) -> None:
     alone = runner.run(DIES, "--workers", "1", "--batches-per-step", "2")
     assert alone.code == 0, alone.err
-    right, _ = (runner.cwd / "result").read_text().split()
+    right = (runner.cwd / "result").read_text()
+    (runner.cwd / "result").unlink()
     runner.write("dies.py", DIES)
     ranks = start(runner, hosts, "dies.py", VICTIM=str(victim))
     assert ranks[victim].end().code == -signal.SIGKILL
     survivor = ranks[1 - victim].end()
     assert survivor.code == 0, survivor.err
-    # A mirror outlives the other worker, and applies all 16 steps.
-    assert (runner.cwd / "result").read_text().split() == [right, "0" if victim else "16"]
+    assert (runner.cwd / "result").read_text() == right

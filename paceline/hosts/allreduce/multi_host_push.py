@@ -1,6 +1,6 @@
 """Finds the gradients of a synchronous step in a run with several hosts. Runs on the coordinator's host.
 
-If the workers of a host have averaged their gradients, one of them sends that average on behalf of all
+If workers have all-reduced their gradients, one of them contributes that average on behalf of all
 (protocol/hosts/host_aggregation_rules.py).
 """
 
@@ -23,7 +23,7 @@ def group_sources_by_host(
 ) -> GradientsToAverage:
     """Returns the gradients to average in step ``step``, with their coefficients and clipping factors.
 
-    If a host has averaged the gradients of its workers, the average replaces them.
+    If workers have all-reduced their gradients, the average replaces them.
     """
     # Groups the workers (indices in ``contributing_slots``) by the rank whose buffer holds their averaged gradient. The
     # key None maps to the workers whose gradients were not averaged.

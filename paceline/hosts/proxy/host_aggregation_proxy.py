@@ -1,7 +1,7 @@
 """Contributes a remote worker's gradient to a synchronous step, averaged with other workers' gradients if possible.
 
-The average covers either one host's workers or all workers. In the second case, the first worker of each host averages
-a shard, and the first worker on the coordinator's host writes the result to shared memory.
+The first worker of each host takes part in the all-reduce. That of the coordinator's host writes the result to shared
+memory.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ def opt_out_of_aggregation(memory: OptimizerMemory, context: ProcessContext) -> 
 class AggregatingPusher:
     """Contributes the gradient of worker ``context.rank`` to each step, averaged with other workers' if possible.
 
-    ``host_ranks``: the ranks on the worker's host. ``allreduce_ranks``: all ranks if the hosts all-reduce their
-    gradients, else empty. ``averages_unasked``: hosts need no request to average, and the step waits only for the
-    coordinator's host. ``fetch_average(step, weights)`` makes the worker average the gradients of step ``step``. It
-    returns False if the average will not reach shared memory. ``fetch_local_gradient()`` makes the worker send its own
-    gradient. ``deaths``: nonzero for a worker that has died since the group was formed.
+    ``host_ranks``: the ranks on the worker's host. ``allreduce_ranks``: all ranks of the all-reduce.
+    ``averages_unasked``: hosts need no request to average, and the step waits only for the coordinator's host.
+    ``fetch_average(step, weights)`` makes the worker average the gradients of step ``step``. It returns False if the
+    average will not reach shared memory. ``fetch_local_gradient()`` makes the worker send its own gradient.
+    ``deaths``: nonzero for a worker that has died since the group was formed.
     """
 
     def __init__(
@@ -62,8 +62,7 @@ class AggregatingPusher:
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
-        self._averaging_group_ranks = tuple(allreduce_ranks or host_ranks)
-        self._uses_allreduce = bool(allreduce_ranks)
+        self._averaging_group_ranks = tuple(allreduce_ranks)
         self._raise_if_deadlocked = synchronizer.raise_if_deadlocked
         # The lowest rank among the averaged workers, and the lowest rank on the worker's host.
         self._averaging_root_rank = self._averaging_group_ranks[0]
@@ -171,13 +170,11 @@ class AggregatingPusher:
         memory."""
         slots = [self._memory.worker_slots[member] for member in self._averaging_group_ranks]
         average = (step, [slot.averaging_weight(step) for slot in slots])
-        is_unchanged = average == self._last_average_request and all(slot.was_norm_computed(step) for slot in slots)
         # The all-reduce runs only once per step, so a second request can reuse its result only if the weights are
         # equal.
-        if self._uses_allreduce and self._last_average_request is not None and self._last_average_request[0] == step:
-            return is_unchanged if norm_id is None else average == self._last_average_request
-        if is_unchanged and norm_id is None:
-            return True
+        if self._last_average_request is not None and self._last_average_request[0] == step:
+            are_gradients_unchanged = norm_id is not None or all(slot.was_norm_computed(step) for slot in slots)
+            return are_gradients_unchanged and average == self._last_average_request
         self._last_average_request = average
         return self._fetch_average(*average)
 
@@ -186,7 +183,7 @@ class AggregatingPusher:
         if result is True and self._rank != self._averaging_root_rank and not self._is_in_pushed_average(step, norm_id):
             return Waiting(
                 self._averaging_root_rank,
-                f"worker {self._averaging_root_rank} has not sent its host's gradients for step {step}",
+                f"worker {self._averaging_root_rank} has not received the average of step {step}",
             )
         return result
 
@@ -237,7 +234,7 @@ class ProxyGradientPusher(MultiHostPusher):
     # 1 for each parameter with a gradient; None if the gradients are in the parameters' ``grad``.
     has_grad_mask: bytes | None = None
     received_clip_coef: float | None = None  # the factor by which the script has clipped the gradient after it was sent
-    # Lets a host's workers send only their average; None if each worker sends its own gradient.
+    # Contributes the all-reduced average; None if each worker sends its own gradient.
     aggregating_pusher: AggregatingPusher | None = None
     update_codec: Codec | None = None
     # The steps whose average the worker can get compressed (``allreduce/compressed_updates.py``).

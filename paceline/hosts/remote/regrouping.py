@@ -35,11 +35,10 @@ class AllReduceGroups:
     def host_key_if_able_to_join(self, dist_optimizer: RemoteOptimizer, *, is_at_end_of_shard: bool = False) -> int:
         if not dist_optimizer.may_join_group:
             return regrouping_rules.CANNOT_JOIN
-        is_in_allreduce = dist_optimizer.sender.is_in_allreduce
-        if is_in_allreduce and (is_at_end_of_shard or not dist_optimizer.period.takes_local_steps):
+        if dist_optimizer.sender.is_in_allreduce and (
+            is_at_end_of_shard or not dist_optimizer.period.takes_local_steps
+        ):
             return self.first.host_key  # only a join or a departure takes up this offer, so no attempt is repeated
-        if dist_optimizer.mirror is not None and not (is_in_allreduce or is_at_end_of_shard):
-            return regrouping_rules.CANNOT_JOIN  # two hosts keep their mirror, though the first has no group
         first_attempt_s = self.first.failed_attempt_end_s + regrouping_rules.retry_delay_s(
             self.first.failed_attempt_s, 1
         )

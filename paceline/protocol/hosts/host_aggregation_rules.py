@@ -1,16 +1,16 @@
-"""Decides whether the workers of a remote host send one averaged gradient in a synchronous step, or separate ones.
+"""Decides whether a synchronous step uses the all-reduced average of a group of workers, or their separate gradients.
 
-An average cannot be taken apart, so a step uses it only if it includes all workers of the host:
+An average cannot be taken apart, so a step uses it only if it includes all workers of the group:
 
-1. Each worker *offers* its gradient for a step, once the other workers of its host can read all of it.
-2. When all have offered, the first of them (the *local root*) sends the average. Then, under the run's lock, the local
-   root records which gradients the average includes, and writes the step's number to its own element of ``pushed``.
-   With this write, all these gradients are part of the step. The other workers update their elements later. For a dead
-   worker, the process that handles its death does so.
+1. Each worker *offers* its gradient for a step, once the all-reduce has all of it.
+2. When all have offered, the first of them (the *root*) gets the average. Then, under the run's lock, the root records
+   which gradients the average includes, and writes the step's number to its own element of ``pushed``. With this
+   write, all these gradients are part of the step. The other workers update their elements later. For a dead worker,
+   the process that handles its death does so.
 3. If a worker does not take part (it waits at the end of an epoch, has ended, or has a gradient that cannot be
    averaged), each worker sends its own gradient. A worker that finds this out withdraws its offer under the same lock.
    So either its gradient is in the average, or the average is not used.
-4. If a worker of the host dies or leaves, the others send their own gradients from then on.
+4. If a worker of the group dies or leaves, the others send their own gradients until they form a new group.
 
 To request a gradient norm before the step, workers do the same with the column ``asked``. Norms and steps are numbered
 in the order in which workers reach them.
@@ -63,7 +63,7 @@ def check_can_aggregate(
     run_state: RunStateView,
     norm_id: int | None = None,
 ) -> bool | Waiting:
-    """True if these workers of one host send one averaged gradient for step ``step``. False if each sends its own."""
+    """True if step ``step`` uses the average of these workers. False if each sends its own gradient."""
     ready = ready_to_aggregate_status(step, norm_id)
     refusals = (unaggregated_status(step, norm_id), STATUS_OPTED_OUT)
     missing = [member for member in members if statuses[member] != ready]

@@ -46,7 +46,6 @@ def small_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_float64_gradients_are_sent_uncompressed(
     make: Callable[[Any], optim.Optimizer], places: tuple[str, ...], seen: TrafficCounts
 ) -> None:
-    """Two hosts with a codec average in shares, too. Without a codec they do not."""
     there = run_job(lambda run: train(run, make), workers=len(places), elsewhere=True, hosts=places, codec="int4")
     here = run_job(lambda run: train(run, make), workers=len(places), elsewhere=False)
     assert all(result == there[0] for result in there)

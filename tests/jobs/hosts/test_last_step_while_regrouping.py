@@ -125,7 +125,7 @@ def training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Traini
 
 def save_at_every_moment(training: Training, monkeypatch: pytest.MonkeyPatch) -> None:
     """Saves whenever a worker begins to wait for the coordinator, and after each piece of its parameters or state."""
-    wait, enqueue = ProxyChannel.wait_for_response, tensor_inbox.TensorInbox.enqueue_event
+    wait, enqueue = ProxyChannel.wait_for_response, tensor_inbox.TensorInbox.on_event
 
     def save_unless_script_must_go_on(inbox: Any) -> None:
         checkpointer, kept = training.standby_by_inbox.get(inbox, (None, None))
@@ -148,7 +148,7 @@ def save_at_every_moment(training: Training, monkeypatch: pytest.MonkeyPatch) ->
 
     waiting_lock, moments = threading.Lock(), set[Any]()
     monkeypatch.setattr(ProxyChannel, "wait_for_response", saving_wait)
-    monkeypatch.setattr(tensor_inbox.TensorInbox, "enqueue_event", saving_enqueue)
+    monkeypatch.setattr(tensor_inbox.TensorInbox, "on_event", saving_enqueue)
 
 
 @pytest.mark.parametrize("hosts", [THREE_HOSTS, SHARED_HOST], ids=["3", "1+2+1"])

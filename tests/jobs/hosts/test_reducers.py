@@ -138,28 +138,27 @@ def test_16_bit_gradients_are_summed_in_float32(dtype: torch.dtype, sparse: bool
     assert seen.aggregated_pushes == 1
 
 
-# As scripts clip: is what all bring averaged in shares? An average has one factor, and is not made twice in a step.
-AVERAGED = {"by norm": True, "by its own means": False, "in several calls": False, "one drops one after it": False}
-AVERAGED_TOO = dict.fromkeys(["seldom", "by the largest", "order 3"], True)
-AVERAGED_TOO |= dict.fromkeys(CLIPPING_STYLES.keys() - AVERAGED.keys() - AVERAGED_TOO.keys(), False)
+COMMON_CLIPPING_STYLES = ("by norm", "by its own means", "in several calls", "one drops one after it")
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("name", "as_one"),
-    [*AVERAGED.items(), *(pytest.param(*each, marks=pytest.mark.long) for each in sorted(AVERAGED_TOO.items()))],
+    "name",
+    [
+        name if name in COMMON_CLIPPING_STYLES else pytest.param(name, marks=pytest.mark.long)
+        for name in CLIPPING_STYLES
+    ],
 )
-def test_norm_is_global_and_average_is_clipped(name: str, as_one: bool, seen: TrafficCounts) -> None:
-    there = run_job(
-        lambda run: train_with_clipping(run, CLIPPING_STYLES[name][0]), workers=4, elsewhere=True, hosts=PLACEMENTS["4"]
-    )
-    here = run_job(lambda run: train_with_clipping(run, CLIPPING_STYLES[name][0]), workers=4, elsewhere=False)
+def test_norm_is_global_and_average_is_clipped(name: str, seen: TrafficCounts) -> None:
+    how, is_allreduced = CLIPPING_STYLES[name]
+    there = run_job(lambda run: train_with_clipping(run, how), workers=4, elsewhere=True, hosts=PLACEMENTS["4"])
+    here = run_job(lambda run: train_with_clipping(run, how), workers=4, elsewhere=False)
     assert all(result == there[0] for result in there)
     for found, wanted in zip(there[0], here[0], strict=True):
         assert found == pytest.approx(wanted, rel=1e-12, abs=1e-12)
     assert any(norm > 0.5 for norm in there[0][0])
-    assert (seen.aggregated_pushes, seen.left) == (9 if as_one else 0, 0)
+    assert (seen.aggregated_pushes, seen.left) == (9 if is_allreduced else 0, 0)
     assert seen.norms
 
 

@@ -78,20 +78,20 @@ def _clips(max_norm: Callable[[int], float], **options: Any) -> Callable[..., li
     return lambda net, rank, again: [float(nn.utils.clip_grad_norm_(net.parameters(), max_norm(rank), **options))]
 
 
-# How scripts clip -> of 9 rounds, in how many the host's workers do not push as one.
-CLIPPING_STYLES: dict[str, tuple[Callable[..., list[float]], int]] = {
-    "by norm": (_clips(lambda rank: 0.5), 0),
-    "seldom": (_clips(lambda rank: 5.0), 0),
-    "by the largest": (_clips(lambda rank: 0.1, norm_type=torch.inf, error_if_nonfinite=True), 0),
-    "order 3": (_clips(lambda rank: 0.1, norm_type=3.0), 0),
-    "each host otherwise": (_clips(lambda rank: 0.3 if rank < 2 else 0.5), 0),
-    "the coordinator's workers otherwise": (_clips(lambda rank: (0.3, 0.4, 0.5, 0.5)[rank]), 0),
-    "each otherwise": (_clips(lambda rank: (0.3, 0.4, 0.5, 0.6)[rank]), 9),
-    "to nothing": (_clips(lambda rank: 0.0), 0),
-    "accumulates after it": (_accumulates, 0),
-    "by its own means": (_scales, 0),
-    "in several calls": (_in_two_calls, 0),
-    "one drops one after it": (_changes_one, 9),
+# How scripts clip -> True if the steps use the all-reduce. Its average has one factor, and is made once in a step.
+CLIPPING_STYLES: dict[str, tuple[Callable[..., list[float]], bool]] = {
+    "by norm": (_clips(lambda rank: 0.5), True),
+    "seldom": (_clips(lambda rank: 5.0), True),
+    "by the largest": (_clips(lambda rank: 0.1, norm_type=torch.inf, error_if_nonfinite=True), True),
+    "order 3": (_clips(lambda rank: 0.1, norm_type=3.0), True),
+    "each host otherwise": (_clips(lambda rank: 0.3 if rank < 2 else 0.5), False),
+    "the coordinator's workers otherwise": (_clips(lambda rank: (0.3, 0.4, 0.5, 0.5)[rank]), False),
+    "each otherwise": (_clips(lambda rank: (0.3, 0.4, 0.5, 0.6)[rank]), False),
+    "to nothing": (_clips(lambda rank: 0.0), False),
+    "accumulates after it": (_accumulates, False),
+    "by its own means": (_scales, False),
+    "in several calls": (_in_two_calls, False),
+    "one drops one after it": (_changes_one, False),
 }
 
 
