@@ -5,6 +5,7 @@ A control group (cgroup) may limit both, as in containers, SLURM steps and syste
 
 from __future__ import annotations
 
+import ctypes
 import math
 import os
 import re
@@ -25,8 +26,12 @@ _NO_LIMIT_BYTES = 2**62  # version 1 shows a larger number if no limit is set
 
 
 def usable_cores() -> int:
-    """Returns the number of cores in this process's CPU affinity mask, capped at its CPU quota (rounded up)."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    """Returns the number of cores in this process's CPU affinity mask, capped at its CPU quota (rounded up). On a Mac,
+    counts only the performance cores, as torch does: all threads of an operation wait for the slowest."""
+    if hasattr(os, "sched_getaffinity"):
+        cores = len(os.sched_getaffinity(0))
+    else:
+        cores = _read_sysctl(b"hw.perflevel0.physicalcpu") or os.cpu_count() or 1
     for cgroup in _cgroup_directories("cpu"):
         words = _read_or_empty(cgroup / "cpu.max").split()
         words = words or [
@@ -36,6 +41,14 @@ def usable_cores() -> int:
         if len(words) == 2 and words[0].isdigit():  # "max" and "-1" mean that no quota is set
             cores = min(cores, math.ceil(int(words[0]) / int(words[1])))
     return cores
+
+
+def _read_sysctl(name: bytes) -> int:
+    """Returns an integer of the kernel of macOS; 0 if there is none of this name."""
+    value = ctypes.c_int32(0)
+    if sys.platform != "win32" and (sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None)):
+        sysctl(name, ctypes.pointer(value), ctypes.pointer(ctypes.c_size_t(4)), None, ctypes.c_size_t(0))
+    return value.value
 
 
 def available_memory_bytes() -> int:

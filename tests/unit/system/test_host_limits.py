@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import resource
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -39,6 +41,26 @@ def memory_v1(group: str, limit: str, used: int, files: int = 0) -> dict[str, st
     stat = f"cache 0\ninactive_file 0\ntotal_inactive_file {files}"
     names = {"memory.limit_in_bytes": limit, "memory.usage_in_bytes": str(used), "memory.stat": stat}
     return {f"{group}/{name}": text for name, text in names.items()}
+
+
+@pytest.mark.parametrize(("sysctls", "cores"), [({b"hw.perflevel0.physicalcpu": 4}, 4), ({}, 10)])
+def test_efficiency_cores_of_mac_are_not_usable(
+    sysctls: dict[bytes, int], cores: int, fake_host: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size_t = ctypes.c_size_t
+    argument_types = ctypes.c_char_p, ctypes.POINTER(ctypes.c_int32), ctypes.POINTER(size_t), ctypes.c_void_p, size_t
+
+    @ctypes.CFUNCTYPE(ctypes.c_int, *argument_types)
+    def sysctlbyname(name, value, size, new_value, new_size) -> int:
+        if name not in sysctls or size[0] < 4 or new_value or new_size:
+            return -1
+        value[0] = sysctls[name]
+        return 0
+
+    monkeypatch.delattr(os, "sched_getaffinity")
+    monkeypatch.setattr(os, "cpu_count", lambda: 10)
+    monkeypatch.setattr(ctypes, "CDLL", lambda name: SimpleNamespace(sysctlbyname=sysctlbyname))
+    assert host_limits.usable_cores() == cores
 
 
 def test_real_host_has_cores_and_memory() -> None:
