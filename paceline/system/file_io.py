@@ -28,6 +28,8 @@ if sys.platform == "win32":
     write_at = windows_files.write_at
     resize_sparse = windows_files.resize_sparse
 else:
+    import fcntl
+
     read_at = os.pread
     write_at = os.pwrite
     resize_sparse = os.ftruncate
@@ -101,17 +103,26 @@ def _retry_while_in_use(change: Callable[[], None]) -> None:
 
 
 def fsync_path(path: StrPath) -> None:
-    """Calls ``fsync`` on a directory or a file."""
+    """Calls ``fsync_file`` on a directory or a file."""
     if sys.platform == "win32" and os.path.isdir(path):
         return  # NTFS keeps a journal of its directories
     descriptor = open_file(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        fsync_file(descriptor)
     except OSError as error:
         if error.errno != errno.EINVAL:  # some file systems cannot sync directories
             raise
     finally:
         os.close(descriptor)
+
+
+def fsync_file(descriptor: int) -> None:
+    """Waits until this file would outlast a power cut, and so would those of its drive that ``os.fsync`` has written.
+    On macOS, that call alone leaves the data in the drive's cache."""
+    os.fsync(descriptor)
+    if sys.platform != "win32" and hasattr(fcntl, "F_FULLFSYNC"):
+        with suppress(OSError):  # some file systems lack it, such as SMB
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
 
 
 def is_directory_unhooked(path: str) -> bool:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import errno
 import mmap
-import os
 import secrets
 import shutil
 import tempfile
@@ -39,7 +38,7 @@ from paceline.extensions.embeddings.row_records import (
     decode_records,
 )
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
-from paceline.system.file_io import replace_file
+from paceline.system.file_io import fsync_file, replace_file
 from paceline.system.shell_words import quote_word
 from paceline.system.system_calls import allocate_file_range
 
@@ -195,7 +194,7 @@ class _ExportWriter:
         self._file.seek(0)
         self._file.write(len(header).to_bytes(8, "little") + header)
         self._file.flush()
-        os.fsync(self._file.fileno())
+        fsync_file(self._file.fileno())
 
     def _write_hash_index(self, name: str, ids_start: int, num_rows: int) -> None:
         dtype, num_entries = index_dtype_and_size(num_rows)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +16,7 @@ from paceline.protocol.hosts.invitations import Authority, IssuedInvitation
 from paceline.protocol.hosts.member_table import FIRST_HOST
 from paceline.run_lock import agent_directory
 from paceline.starters.invitations.join_messages import RunOffer
-from paceline.system.file_io import open_private, replace_file
+from paceline.system.file_io import fsync_file, open_private, replace_file
 from paceline.system.file_locks import lock_file
 
 _FILE_NAME = ".invitations"  # hidden, since other machines may read the project's other files
@@ -75,7 +74,7 @@ class InvitationFile:
         with open(temporary_path, "wb", opener=open_private) as file:
             file.write(msgspec.json.encode(invitations))
             file.flush()
-            os.fsync(file.fileno())  # a revocation must outlast a power cut
+            fsync_file(file.fileno())  # a revocation must outlast a power cut
         replace_file(temporary_path, self.path)
 
     @contextmanager
