@@ -31,6 +31,7 @@ from paceline.starters.invitations.join_messages import (
     TicketIssued,
     identify_key,
 )
+from paceline.system.default_route import find_permission_fix
 
 _TIMEOUT_S = 6.0  # to connect, and again for the answer
 _Answer = TypeVar("_Answer")
@@ -103,6 +104,8 @@ class JoinClient:
                     f"check that the run is active, and that this machine can reach its port {self._invitation.port}"
                     "; if the address is the wrong one, resume the run with --interface NAME or --advertise HOST:PORT"
                 )
+                if permission_fix := find_permission_fix(str(error)):
+                    fix = f"{permission_fix}. Otherwise, {fix}"
                 raise RunUnavailableError(f"no open run answers at {self.address}: {error}", fix=fix) from None
             if not link.has_ever_connected:
                 reason = "the run does not know this invitation" if link.has_wrong_job_key else link.end_reason

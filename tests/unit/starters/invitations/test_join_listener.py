@@ -1,6 +1,8 @@
 """Only the invited get a ticket, from the real listener behind a real port, and only from the run that has invited."""
 
 import codecs
+import errno
+import os
 import secrets
 import socket
 import time
@@ -16,6 +18,7 @@ from paceline.config import Job
 from paceline.core.process.machine_directories import find_writable_cache
 from paceline.core.process.process_config import encode_job
 from paceline.errors import ConfigError
+from paceline.network import connect
 from paceline.network.job_key import JobKey
 from paceline.network.listener import MAX_HALF_OPEN
 from paceline.network.port_acceptor import serve_shared_port
@@ -30,6 +33,7 @@ from paceline.starters.invitations.invitation_file import InvitationFile
 from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
 from paceline.starters.invitations.join_listener import JoinListener
 from paceline.starters.invitations.join_messages import RunOffer, identify_key
+from paceline.system import default_route
 
 OFFER = RunOffer("desk", "run", "python train.py \x1b[2K", {"json": "json==1"}, ("  train.py",), ())
 
@@ -126,6 +130,22 @@ def test_closed_port_is_named(inviter, monkeypatch):
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(RunUnavailableError, match=r"no open run answers at 127.0.0.1:\d+"):
             JoinClient(replace_fields(inviter.invite(), port=closed.getsockname()[1])).get_offer()
+
+
+@pytest.mark.parametrize(
+    ("system", "code", "names_permission"),
+    [("macOS", errno.EHOSTUNREACH, True), ("macOS", errno.ECONNREFUSED, False), ("Linux", errno.EHOSTUNREACH, False)],
+)
+def test_missing_route_on_mac_names_local_network_permission(system, code, names_permission, inviter, monkeypatch):
+    def fail(*_):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(join_client, "_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(default_route, "SYSTEM_NAME", system)
+    monkeypatch.setattr(connect, "open_connection", fail)
+    with pytest.raises(RunUnavailableError, match="check that the run is active") as caught:
+        JoinClient(inviter.invite()).get_offer()
+    assert ("Privacy & Security > Local Network" in str(caught.value)) == names_permission
 
 
 def test_silent_connections_lock_nobody_out(inviter):
