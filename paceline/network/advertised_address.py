@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -25,7 +26,10 @@ _VIRTUAL_INTERFACE_PREFIXES = (
     "cilium",
 )
 # A VPN often takes the default route, while the user's other machines are on the local network.
-_VPN_INTERFACE_PREFIXES = ("tun", "wg", "nordlynx", "proton", "cscotun", "gpd")
+# Most VPNs have no hardware address. These names find those that pose as Ethernet.
+_VPN_NAME = re.compile(r"u?tun|tap|wg|zt|zerotier|feth|nordlynx|proton|cscotun|gpd|.*vpn", re.IGNORECASE)
+# Such a switch for virtual machines leads to the local network only if it has the default route.
+_VIRTUAL_SWITCH_NAME = re.compile(r"vEthernet|VMware|VirtualBox|vmnet|vboxnet|bridge1\d\d")
 
 
 @dataclass(frozen=True)
@@ -36,6 +40,7 @@ class NetworkInterface:
     addresses: Sequence[str]
     is_up: bool = True
     speed_mbit: int = 0
+    has_hardware_address: bool = True
 
 
 @dataclass(frozen=True)
@@ -69,7 +74,7 @@ def choose_address(
         if interface.is_up and not interface.name.startswith(_VIRTUAL_INTERFACE_PREFIXES)
         if _address_sort_key(address) < _LINK_LOCAL_RANK and not ipaddress.ip_address(address).is_loopback
     ]
-    reachable = [pair for pair in reachable if not pair[0].name.startswith(_VPN_INTERFACE_PREFIXES)] or reachable
+    reachable = [pair for pair in reachable if _is_on_local_network(pair[0], default_route)] or reachable
     for interface, address in reachable:
         if interface.name == default_route:
             return AdvertisedAddress(address, interface.name, f"{interface.name} has the default route")
@@ -85,6 +90,12 @@ def choose_address(
             address, interface.name, f"{interface.name} is {speed} of {num_others + 1} that other machines may reach"
         )
     return AdvertisedAddress("127.0.0.1", "lo", "no other interface is up, so only this machine can connect")
+
+
+def _is_on_local_network(interface: NetworkInterface, default_route: str | None) -> bool:
+    if _VIRTUAL_SWITCH_NAME.match(interface.name):
+        return interface.name == default_route
+    return interface.has_hardware_address and not _VPN_NAME.match(interface.name)
 
 
 def _find_requested_address(
@@ -137,6 +148,7 @@ def list_local_interfaces() -> list[NetworkInterface]:
                 if entry.family in (socket.AF_INET, socket.AF_INET6)
             ),
             *states.get(name, (False, 0)),
+            has_hardware_address=any(entry.family == psutil.AF_LINK for entry in entries),
         )
         for name, entries in addresses.items()
     ]

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import errno
+import socket
+from dataclasses import replace
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import psutil
@@ -72,6 +75,26 @@ def test_missing_interface_error_lists_available(wanted: str, says: str) -> None
     assert says in str(caught.value)
 
 
+@pytest.mark.parametrize("name", ["utun4", "NordLynx", "OpenVPN TAP-Windows6", "ZeroTier One [8056c2e21c]", "tap0"])
+@pytest.mark.parametrize("switch", ["vEthernet (WSL)", "VMware Network Adapter VMnet8", "bridge100"])
+def test_local_network_is_preferred_to_vpn_and_virtual_switch(name: str, switch: str) -> None:
+    interfaces = [replace(DOCKER, name=switch), replace(VPN, name=name), replace(ETH, name="Wi-Fi")]
+    assert choose_address(interfaces, None, name).interface == "Wi-Fi"
+    assert choose_address(interfaces[:2], None, name).interface == name
+    assert choose_address(interfaces, None, switch).interface == switch
+
+
+def test_interface_without_hardware_address_counts_as_vpn(monkeypatch) -> None:
+    entries = {
+        "office": [(socket.AF_INET, "10.8.0.2")],
+        "Ethernet": [(psutil.AF_LINK, "02-00-00-00-00-01"), (socket.AF_INET, "10.0.0.5")],
+    }
+    addresses = {name: [SimpleNamespace(family=f, address=a) for f, a in pairs] for name, pairs in entries.items()}
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: addresses)
+    monkeypatch.setattr(psutil, "net_if_stats", lambda: dict.fromkeys(entries, SimpleNamespace(isup=True, speed=0)))
+    assert choose_address(list_local_interfaces(), None, "office").interface == "Ethernet"
+
+
 def test_default_route_has_lowest_metric() -> None:
     routes = (
         "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n"
@@ -88,6 +111,6 @@ def test_local_host_has_address() -> None:
 
 
 def test_interfaces_count_as_up_if_system_cannot_report_their_speed(monkeypatch) -> None:
-    expected = [NetworkInterface(interface.name, interface.addresses) for interface in list_local_interfaces()]
+    expected = [replace(interface, is_up=True, speed_mbit=0) for interface in list_local_interfaces()]
     monkeypatch.setattr(psutil, "net_if_stats", Mock(side_effect=OSError(errno.ENOSYS, "ioctl(SIOCETHTOOL)")))
     assert list_local_interfaces() == expected
