@@ -27,11 +27,11 @@ jobs:
         run: test "paceline ${GITHUB_REF_NAME#v}" = "$(.venv/bin/paceline --version)"
       - run: .venv/bin/python -m tests.packages
       - run: make docs
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages
           path: dist/
-      - uses: actions/upload-pages-artifact@v4
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: site/
 
@@ -42,7 +42,7 @@ jobs:
     permissions:
       id-token: write # for trusted publishing
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           name: packages
           path: dist/
@@ -51,9 +51,9 @@ jobs:
   site:
     needs: build
     runs-on: ubuntu-latest
-    environment: github-pages
+    environment: github-pages # it must allow the tags v*; by default, it allows only the main branch
     permissions:
       id-token: write
       pages: write
     steps:
-      - uses: actions/deploy-pages@v4
+      - uses: actions/deploy-pages@v5
