@@ -81,9 +81,7 @@ ROUTES = {
 }
 
 
-@pytest.mark.parametrize(
-    "route", [pytest.param(r, marks=[pytest.mark.slow] * (r == "reducers")) for r in ROUTES]
-)
+@pytest.mark.parametrize("route", [pytest.param(r, marks=[pytest.mark.slow] * (r == "reducers")) for r in ROUTES])
 def test_checks_leave_weights_bitwise_identical(route: str, tmp_path: Path, monkeypatch) -> None:
     if why := unavailable_reason():
         pytest.skip(why)

@@ -26,7 +26,7 @@ pytestmark = [
         "--hosts localhost,{0} --pace overlap:2 --codec int8",
         "--hosts localhost,{0} --pace async --servers 2 --server-hosts 2",
     ],
-    ids=["mirror", "codec", "servers"],
+    ids=["allreduce", "codec", "servers"],
 )
 def test_folds_keep_memory_flat_on_hosts(tmp_path: Path, options: str) -> None:
     if why := unavailable_reason():

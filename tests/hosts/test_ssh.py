@@ -96,6 +96,16 @@ def test_single_command_trains_on_two_hosts(runner: Runner, hosts: tuple[Host, H
     assert [word for word in ("warning:", "compared", "is lost", "holds the run") if word in ended.out] == []
 
 
+@pytest.mark.long
+def test_first_step_is_compared_on_two_hosts_if_required(
+    runner: Runner, hosts: tuple[Host, Host], ssh_path: str
+) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
+    ended = start(runner, hosts, ssh_path, "--check-first-step", "error", "train.py", "two.json").end()
+    assert ended.code == 0, ended.err
+    assert any("first step matches one process" in event.get("text", "") for event in ended.events)
+
+
 def test_host_with_different_user_needs_only_python(
     runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:

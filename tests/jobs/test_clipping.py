@@ -25,7 +25,7 @@ PLACES: dict[str, dict[str, Any]] = {
     "server": {"elsewhere": False, "servers": 1},
     "three": {"elsewhere": False, "workers": 3},
     "beside": {"elsewhere": True, "hosts": ("", "")},
-    "mirror": {"elsewhere": True, "hosts": ("", "b")},
+    "two hosts": {"elsewhere": True, "hosts": ("", "b")},
     "away": {"elsewhere": True, "hosts": ("a", "b")},
     "a host of two": {"elsewhere": True, "hosts": ("", "b", "b"), "workers": 3},
     "shares": {"elsewhere": True, "hosts": ("", "b", "c"), "workers": 3},

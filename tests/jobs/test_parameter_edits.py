@@ -104,7 +104,7 @@ def test_edit_between_steps_matches_single_process(change: Change, workers: int,
         (("", "b", "c"), {}),
         (("b", "c"), {"servers": 1, "engine": "torchrun", "servers_apart": True}),
     ],
-    ids=["mirror", "star", "several on a host", "three hosts", "servers apart"],
+    ids=["two hosts", "star", "several on a host", "three hosts", "servers apart"],
 )
 def test_edit_reaches_all_hosts(change: Change, hosts: tuple[str, ...], job_options: dict[str, Any]) -> None:
     expected, workers = train(None, change), len(hosts)
@@ -236,7 +236,7 @@ def find_learning_rate(run: Any, workers: int = 1) -> list[float]:
             {"elsewhere": True, "hosts": ("b", "c"), "servers": 1, "engine": "torchrun", "servers_apart": True},
         ),
     ],
-    ids=["one host", "server", "mirror", "star", "several on a host", "three hosts", "servers apart"],
+    ids=["one host", "server", "two hosts", "star", "several on a host", "three hosts", "servers apart"],
 )
 def test_restored_model_and_optimizer_match_single_process(workers: int, job_options: dict[str, Any]) -> None:
     expected = find_learning_rate(None)

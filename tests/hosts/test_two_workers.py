@@ -1,5 +1,4 @@
-"""Claims about two hosts that exchange gradients: the coordinator, whose worker maps its memory, and one with a mirror
-of it."""
+"""Claims about two hosts with one worker each, which all-reduce their gradients."""
 
 from __future__ import annotations
 
@@ -67,8 +66,7 @@ def test_in_flight_gradient_of_dead_worker_is_dropped(runner: Runner, hosts: tup
 
 @pytest.mark.long
 def test_two_hosts_resume_bit_exact(runner: Runner, hosts: tuple[Host, Host]) -> None:
-    """From the middle of an epoch; the coordinator's worker maps its memory and the other has a mirror of it, as
-    before."""
+    """From the middle of an epoch."""
     pause_points.prepare(runner, [])
     runner.write("train.py", TRAINING.replace("int(sys.argv[1]), int(sys.argv[2])", "3, 0"))
     first, second = start(runner, hosts, "train.py", PACELINE_CHECKPOINT_EVERY="5", PACELINE_KEEP_CHECKPOINTS="9")
