@@ -14,7 +14,9 @@ from typing import Any
 
 from paceline.system.operating_system import CAN_SIGNAL_ON_CLOSE
 
-if sys.platform != "win32":
+if sys.platform == "win32":
+    from paceline.system.windows_processes import raise_sigterm_when_console_closes
+else:
     import fcntl
 
 
@@ -66,10 +68,15 @@ def unblock_signals(signums: Iterable[int]) -> None:
 def handle_signals(
     signums: Iterable[int], handler: Callable[[int, FrameType | None], Any] | signal.Handlers
 ) -> Iterator[None]:
-    """Sets ``handler`` for these signals within the ``with`` block. Does nothing outside of the main thread."""
+    """Sets ``handler`` for these signals within the ``with`` block. Does nothing outside of the main thread.
+
+    On Windows, closing the console window counts as SIGTERM from now on.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
+    if sys.platform == "win32":
+        raise_sigterm_when_console_closes()
     previous_handlers = {signum: signal.signal(signum, handler) for signum in signums}
     try:
         yield

@@ -1,6 +1,6 @@
 """Starts a new Python process with some of this one's sockets, where a fork is impossible or unsafe.
 
-The process gets no Ctrl-C from the terminal. It has a socket to its parent, on which a byte stands for SIGTERM, and
+The process is detached from the terminal. It has a socket to its parent, on which a byte stands for SIGTERM, and
 whose end makes it exit. Its own children end with it, unless it exits with code 0.
 """
 
@@ -52,7 +52,9 @@ class SpawnedProcess:
         variables = {**environment, HOST_ID_ENV_VAR: host_id()}
         python = sys.executable
         if sys.platform == "win32":
-            options: dict[str, Any] = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+            # A hidden console of its own: closing the user's would end this process before its parent.
+            flags = subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
+            options: dict[str, Any] = {"creationflags": flags}
             if sys.prefix != sys.base_prefix:  # a virtual environment's python.exe only starts the real one
                 variables["__PYVENV_LAUNCHER__"] = python
                 python = vars(sys)["_base_executable"]

@@ -1,13 +1,16 @@
-"""Ties processes to their parent on Windows, copies open files into them, and gives them a common mutex."""
+"""Ties processes to their parent and console on Windows, copies open files into them, and gives them a mutex."""
 
 from __future__ import annotations
 
 import ctypes
 import os
+import signal
 import struct
 import sys
+import threading
 import weakref
 from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID
+from functools import cache
 
 assert sys.platform == "win32"
 
@@ -20,12 +23,15 @@ _SET_QUOTA_AND_TERMINATE = 0x100 | 0x1
 _EXTENDED_LIMITS = 9
 _LIMITS = struct.Struct("16xI124x")  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION of 64-bit Windows: the flags
 _KILL_ON_CLOSE = 0x2000
+_CTRL_CLOSE_EVENT = 2
+_ConsoleHandler = ctypes.WINFUNCTYPE(BOOL, DWORD)
 
 _create_job = declare("CreateJobObjectW", LPVOID, LPCWSTR, result=HANDLE)
 _limit_job = declare("SetInformationJobObject", HANDLE, ctypes.c_int, LPVOID, DWORD)
 _add_to_job = declare("AssignProcessToJobObject", HANDLE, HANDLE)
 _create_mutex = declare("CreateMutexW", LPVOID, BOOL, LPCWSTR, result=HANDLE)
 _release_mutex = declare("ReleaseMutex", HANDLE)
+_set_console_handler = declare("SetConsoleCtrlHandler", _ConsoleHandler, BOOL)
 
 
 class JobObject:
@@ -79,3 +85,18 @@ def duplicate_handle_into(fd: int, pid: int) -> int:
 
 def fd_from_handle(handle: int) -> int:
     return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+
+
+@cache
+def raise_sigterm_when_console_closes() -> None:
+    """Windows ends the process five seconds after that signal."""
+    _set_console_handler(_on_console_event, True)
+
+
+@_ConsoleHandler
+def _on_console_event(event: int) -> bool:
+    """Runs in a new thread. Returns False, so that Python gets Ctrl-C."""
+    if event == _CTRL_CLOSE_EVENT:
+        signal.raise_signal(signal.SIGTERM)
+        threading.Event().wait()  # Windows ends the process as soon as this function returns
+    return False

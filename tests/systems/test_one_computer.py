@@ -42,6 +42,22 @@ if __name__ == "__main__":
     paceline.launch(work, args=(10,), workers=2)
 """
 
+# Runs the paceline command, and closes its terminal once close.flag exists. Windows does that by calling CtrlRoutine.
+CLOSES_TERMINAL = """
+import ctypes, os, runpy, signal, sys, threading, time
+
+def close_terminal():
+    while not os.path.exists("close.flag"):
+        time.sleep(0.05)
+    if sys.platform == "win32":
+        ctypes.windll.kernelbase.CtrlRoutine(2)
+    else:
+        os.kill(os.getpid(), signal.SIGHUP)
+
+threading.Thread(target=close_terminal, daemon=True).start()
+runpy.run_module("paceline", run_name="__main__")
+"""
+
 EMBEDDING = """
 import paceline, torch
 run = paceline.init()
@@ -91,6 +107,17 @@ def test_killed_stopped_and_resumed_run_equals_linux(computer: Computer) -> None
     assert read_checksum(resumed) == LINUX_CHECKSUMS[RESUMED]
     assert len([*computer.directory.glob("runs/*/checkpoints/*step*")]) == 1  # the resumed one could be deleted
     assert "done" in computer.paceline("runs list").end()
+
+
+@pytest.mark.long
+def test_closed_terminal_saves_checkpoint(computer: Computer) -> None:
+    (computer.directory / "closes.py").write_text(CLOSES_TERMINAL)
+    (computer.directory / "hold.flag").touch()
+    running = computer.start("closes.py", "run", "wrapped.py", "60")
+    running.wait_for_output("epoch 3 done")
+    (computer.directory / "close.flag").touch()
+    assert "Continue with: paceline resume" in running.end(succeeds=False)
+    assert [*computer.directory.glob("runs/*/checkpoints/*step*")]
 
 
 def test_killed_script_for_torchrun_equals_linux(computer: Computer) -> None:

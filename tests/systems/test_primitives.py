@@ -5,6 +5,7 @@ import errno
 import os
 import signal
 import socket
+import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from paceline.system import file_io, file_locks, segment
 from paceline.system.descriptor_socket import DescriptorSocket, socket_pair
 from paceline.system.file_clock import change_time_ns, has_mtime, read_file_clock_ns
 from paceline.system.file_mutex import open_file_mutex
+from paceline.system.host_limits import usable_cores
 from paceline.system.local_sockets import LocalListener, connect_locally, pass_socket
 from paceline.system.nameless_files import map_removable_file, private_temporary_file
 from paceline.system.operating_system import IS_LINUX
@@ -30,7 +32,7 @@ TIMEOUT_S = 60.0
 IS_WINE = sys.platform == "win32" and hasattr(ctypes.CDLL("ntdll"), "wine_get_version")
 LACKS_TCP_COUNTERS = IS_WINE or (sys.platform == "linux" and not IS_LINUX)
 CHILD = """
-import os, signal, socket, subprocess, sys, time
+import ctypes, os, signal, socket, subprocess, sys, time
 from paceline.system.descriptor_socket import DescriptorSocket
 from paceline.system.file_mutex import open_file_mutex
 from paceline.system.spawned_process import SpawnedProcess
@@ -49,6 +51,8 @@ def main(fd):
         own_end, other_end = socket.socketpair()
         SpawnedProcess("child", (), [other_end])
         pid = int(own_end.recv(20))
+    elif task == "count the console's processes":
+        pid = ctypes.windll.kernel32.GetConsoleProcessList((ctypes.c_ulong * 9)(), 9)
     sock.sendall(b"%d" % pid)
     while True:
         time.sleep(0.01)
@@ -213,3 +217,13 @@ def test_alarm_interrupts_main_thread() -> None:
             assert set_alarm(0.05)
             for _ in range(6000):
                 threading.Event().wait(0.01)
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="other systems detach a process by a new session")
+def test_spawned_process_shares_no_console(spawn) -> None:
+    assert spawn("count the console's processes")[1] == 1
+
+
+@pytest.mark.skipif(sys.platform != "darwin", reason="only a Mac has sysctlbyname")
+def test_usable_cores_are_performance_cores() -> None:
+    assert usable_cores() == int(subprocess.check_output(["sysctl", "-n", "hw.perflevel0.physicalcpu"]))
