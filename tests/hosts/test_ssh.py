@@ -96,7 +96,6 @@ def test_single_command_trains_on_two_hosts(runner: Runner, hosts: tuple[Host, H
     assert [word for word in ("warning:", "compared", "is lost", "holds the run") if word in ended.out] == []
 
 
-@pytest.mark.long
 def test_first_step_is_compared_on_two_hosts_if_required(
     runner: Runner, hosts: tuple[Host, Host], ssh_path: str
 ) -> None:
