@@ -124,6 +124,20 @@ def test_failover_loses_no_step_after_worker_loss(three_hosts: Machines) -> None
     assert three_hosts.max_rollback(1) <= 0
 
 
+def test_two_hosts_allreduce_after_worker_deaths_and_failover_loses_no_step(two_hosts: Machines) -> None:
+    two_hosts.run()
+    for num_deaths, machine in enumerate((1, 0), 1):
+        two_hosts.await_steps(0, 1)
+        two_hosts.signal_process(machine, f"paceline:w{machine}", signal.SIGKILL)
+        two_hosts.wait(lambda n=num_deaths: two_hosts.events(0).count("now all-reduce their") >= n, "the new group")
+    two_hosts.await_steps(0, 1)
+    two_hosts.lose(0)
+    two_hosts.await_coordinator(1)
+    two_hosts.finish()
+    assert "10.77.0.2 continues after step" in two_hosts.events(1)
+    assert two_hosts.max_rollback(1) <= 0
+
+
 @pytest.mark.parametrize("pace", ["sync", "bounded:4"])
 def test_coordinator_host_shutdown_triggers_failover(two_hosts: Machines, pace: str) -> None:
     running = two_hosts.run("--pace", pace, every="1h")
