@@ -87,13 +87,14 @@ def fd_from_handle(handle: int) -> int:
     return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
 
-@cache
-def raise_sigterm_when_console_closes() -> None:
+@cache  # also keeps the handler alive
+def raise_sigterm_when_console_closes() -> object:
     """Windows ends the process five seconds after that signal."""
-    _set_console_handler(_on_console_event, True)
+    handler = _ConsoleHandler(_on_console_event)
+    _set_console_handler(handler, True)
+    return handler
 
 
-@_ConsoleHandler
 def _on_console_event(event: int) -> bool:
     """Runs in a new thread. Returns False, so that Python gets Ctrl-C."""
     if event == _CTRL_CLOSE_EVENT:
