@@ -44,6 +44,7 @@ TIMEOUT_S = 25  # for one start of a run
 # Cases that need more than a pair of values, so another choice of rows may lack them.
 FIXED_ROWS = [
     "ddp-sync-2_hosts-codec-kill_last-last_step",  # the script ends in a star, with rounded parameters
+    "wrap-sync-2_hosts-large-grad_norm-ctrl_c-then_kill",  # two hosts with default options
     "plain-overlap-folds-base-sigterm-first_step",  # the snapshot has frozen parameters of the optimizer
     "wrap-overlap-2_hosts-codec-ctrl_c-then_kill-in_period",  # the second host keeps its state in parts
     "ddp-overlap-2_hosts-codec-kill_last-then_ctrl_c-period_end",
