@@ -236,7 +236,7 @@ def test_failing_script_costs_only_the_joined_machine_which_may_try_again(start:
 
 
 @pytest.mark.slow
-def test_run_outlives_awaited_machine_that_fails_at_its_start(start: Start) -> None:
+def test_run_outlives_awaited_machine_that_cannot_start(start: Start) -> None:
     machines = start(2, [1])
     (broken := machines.shared_directory / "broken-1").touch()
     running = run_open(machines, "--min-hosts", "2", "--pace", "overlap:4", "--codec", "int8")
@@ -253,7 +253,7 @@ def test_run_outlives_awaited_machine_that_fails_at_its_start(start: Start) -> N
 
 
 @pytest.mark.parametrize("fault", ["script", "private_name", "torch"])
-def test_rank_returns_from_awaited_machine_that_fails_at_its_start(start: Start, oracle: Oracle, fault: str) -> None:
+def test_rank_returns_from_awaited_machine_that_cannot_start(start: Start, oracle: Oracle, fault: str) -> None:
     machines = start(2, [1])
     Gate(machines, "ddp_loop.py", step=10).open()
     variables = {}

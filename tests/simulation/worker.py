@@ -650,7 +650,6 @@ class SimulatedReplica:
         rank: int,
         *,
         use_views: bool,
-        is_sent_remotely: bool,
     ) -> None:
         self._claims, self._slot, self._rank = claims, memory.worker_slots[rank], rank
         self._parameter: Parameter = optimizer.parameter

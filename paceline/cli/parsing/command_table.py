@@ -65,7 +65,7 @@ class Command:
 
 # Short descriptions of one line each, so that ``paceline run --help`` fits an 80x24 terminal.
 _SHORT_RUN_DESCRIPTIONS = {
-    "--workers": "number of data-parallel workers [default: 2, or one for each GPU]",
+    "--workers": "data-parallel workers [default: 2, or 1 for each GPU]",
     "--hosts": "train on these machines over SSH: localhost,10.0.0.7",
     "--open": "let other machines join, with paceline invite",
     "--auto": "choose mode, compression and learning rate scaling",

@@ -547,7 +547,7 @@ def test_moved_rank_may_fail_once_before_it_trains() -> None:
 
 
 @pytest.mark.parametrize(("has_fixed_ranks", "kind"), [(False, "failed_start"), (True, "failed_after_move")])
-def test_invited_worker_ends_run_by_its_failure_only_once_it_has_trained(has_fixed_ranks: bool, kind: str) -> None:
+def test_invited_worker_failure_ends_run_only_after_progress(has_fixed_ranks: bool, kind: str) -> None:
     starting, trained = (Coordinator(2, 0, has_fixed_ranks=has_fixed_ranks, restarts=1) for _ in range(2))
     for coordinator in (starting, trained):
         coordinator.mark_as_invited(1, "desk")
