@@ -158,7 +158,7 @@ def save_at_every_moment(training: Training, monkeypatch: pytest.MonkeyPatch) ->
         ("local:2", "none", 1),
         ("local:2", "int8", 1),
         ("local:2:nesterov", "none", 1),
-        ("local:2:nesterov", "int8", 1),
+        ("local:2:nesterov", "int8", NUM_STEPS - CUT_STEP - 1),  # a compressed star brings no outer momentum
         ("overlap:2:1", "none", 1),
         ("overlap:2:1", "int8", 1),
         ("sync", "none", 0),
