@@ -53,6 +53,7 @@ RARE_PROGRAMS = {
     "trainer_qlora.py": ["bitsandbytes"],
 }
 TIMEOUT_S = 200.0
+_MAX_TORCHRUN_ATTEMPTS = 4
 _LIBRARIES = {
     "gan.py": ["tqdm"],
     "accelerate_loop.py": ["accelerate"],
@@ -80,10 +81,20 @@ def cached_torchrun(cache: Path, command: str, num_ranks: int = 2) -> Outcome:
     with (cache / f"{name}-{key}.json").open("a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         if not file.seek(0, os.SEEK_END):
-            directory = Path(tempfile.mkdtemp(prefix=f"{name}-{key}-", dir=cache))
-            file.write(json.dumps(vars(run_torchrun(directory, command, num_ranks))))
+            file.write(json.dumps(vars(_repeat_aborted_torchrun(cache, command, num_ranks))))
         file.seek(0)
         return Outcome(**json.load(file))
+
+
+def _repeat_aborted_torchrun(cache: Path, command: str, num_ranks: int) -> Outcome:
+    """On a busy machine, gloo's threads sometimes abort a rank while Python exits. paceline has no part in that."""
+    for _ in range(_MAX_TORCHRUN_ATTEMPTS):
+        try:
+            return run_torchrun(Path(tempfile.mkdtemp(prefix=f"{command.split()[0]}-", dir=cache)), command, num_ranks)
+        except AssertionError as error:
+            if "terminate called without an active exception" not in str(error):
+                raise
+    pytest.fail(f"torchrun has aborted {_MAX_TORCHRUN_ATTEMPTS} times")
 
 
 def run_torchrun(directory: Path, command: str, num_ranks: int = 2) -> Outcome:

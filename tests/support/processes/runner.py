@@ -29,6 +29,7 @@ TIMEOUT_S = 60.0
 _LOAD_CHECK_INTERVAL_S = 5.0  # the timeout follows the load, and must end before pytest's to print the stacks
 _MARK = "STARTED_BY_A_TEST"
 _DUMP_S = 0.2  # how long a hanging process gets to print its stacks
+_MAX_DUMP_WAITS = 10  # as long as they are missing in its log
 _CHUNK = 1 << 16
 
 
@@ -174,7 +175,10 @@ class RunningCommand:
         with suppress(OSError):
             start = stderr.stat().st_size
             os.kill(pid, STACKS_SIGNAL)
-            time.sleep(scaled_timeout(_DUMP_S))
+            for _ in range(_MAX_DUMP_WAITS if stderr.is_file() else 1):
+                time.sleep(scaled_timeout(_DUMP_S))
+                if stderr.is_file() and b"Current thread" in stderr.read_bytes()[start:]:
+                    break
             if stderr.is_file():
                 return stderr.read_bytes()[start:].decode(errors="replace")
             if self._open and wait_readable([stream.fileno() for stream in self._open], 0.0):
