@@ -6,6 +6,8 @@ import re
 
 import pytest
 
+from paceline.system.operating_system import PORTABLE_ENV_VAR
+from tests.support.changed_torch import change_torch
 from tests.support.processes.runner import Runner
 
 # Worker 1 comes to a stop once in each epoch but the last, or stops the server.
@@ -98,3 +100,13 @@ def test_worker_computing_between_steps_is_not_killed(runner: Runner) -> None:
     ended = runner.run(STUCK, "--hang-timeout", "1", args=["evaluates"])
     assert ended.code == 0, ended.err
     assert {"stuck", "died"}.isdisjoint(event.get("kind") for event in ended.events)
+
+
+@pytest.mark.long
+@pytest.mark.no_fork_server
+def test_spawned_replacement_may_import_for_longer_than_hang_timeout(runner: Runner) -> None:
+    """The second replacement is needed before a spare process is ready."""
+    slow_import = "import time; [*iter(lambda: time.process_time() < 7, False)]"
+    variables = {PORTABLE_ENV_VAR: "1", "PYTHONPATH": change_torch(runner.cwd, slow_import)}
+    ended = runner.start_run(STUCK, "--hang-timeout", "2", args=["spins,stops"], **variables).end()
+    assert (ended.code, ended.err.count("it is killed")) == (0, 2), ended.err
