@@ -225,21 +225,22 @@ def _check_speed_options(job: JobView) -> None:
 
 
 def _check_split_batches(job: JobView) -> None:
-    """Raises UsageError if ``--split-batches`` conflicts with another setting.
+    if job.split_batches and (conflict := split_batches_conflict(job)) is not None:
+        raise conflict
 
-    The option needs ``--pace sync``. Only in that mode does each step use every worker's slice of the batch, as it must
-    to match single-process training.
-    """
+
+def split_batches_conflict(job: JobView) -> UsageError | None:
+    """Returns an error if ``--split-batches`` conflicts with another option, else None."""
     for option, is_set, suggestion in (
-        ("pace", not isinstance(job.pace, Sync), "sync"),
-        ("data", job.data != "shared", "shared"),
+        ("pace", not job.pace.is_synchronous, "sync"),
+        ("data", job.setting("data") != "shared", "shared"),
         ("assign", job.assign != "round_robin", "round_robin"),
-        ("balance", job.balance, False),
     ):
-        if job.split_batches and is_set:
+        if is_set:
             what = f"split-batches does not work with {option} {str(getattr(job, option)).lower()}"
-            why = "workers take their pieces of a batch in turn, and average their gradients"
-            raise UsageError(what, why=why, options={option: suggestion})
+            why = "each average needs every worker's slice of the same batches"
+            return UsageError(what, why=why, options={option: suggestion})
+    return None
 
 
 def _check_batches_per_step(job: JobView) -> None:
@@ -284,7 +285,7 @@ def scale_lr_conflict(job: JobView) -> UsageError | None:
     same_result = "the result must not depend on the number of workers"
     for flag, is_set, why in (
         (f"pace {job.pace}", not job.pace.is_synchronous, "it is made for an average of all workers"),
-        ("split-batches", job.split_batches, same_result),
+        ("split-batches", job.split_batches and job.scale_lr != "auto", "the global batch is the script's own"),
         ("audit" if job.audit else "batches-per-step", job.batches_per_step, same_result),
         (f"layout {job.layout}", job.stages > 1, "pipeline stages step their own optimizers"),
         ("parties", job.parties, "parties step their own optimizers"),

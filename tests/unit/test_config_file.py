@@ -140,6 +140,7 @@ def test_dump_writes_plain_toml_and_omits_none() -> None:
         "staleness_damping = false",
         "balance = false",
         "split_batches = false",
+        "auto_split = false",
         'check_first_step = "warn"',
         'codec = "none"',
         "restarts = 3",

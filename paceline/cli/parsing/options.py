@@ -107,7 +107,8 @@ _VALUE_TYPES = {
     ),
 }
 DEFAULT_OPEN_PORT = 29500
-_OPTIONS_OF_AUTO = ("pace", "codec", "scale_lr")  # ``--auto`` sets them to auto
+_OPTIONS_OF_AUTO = ("pace", "codec", "scale_lr", "auto_split")  # ``--auto`` sets them to auto
+_VALUES_OF_AUTO = {"scale_lr": "auto", "auto_split": True}  # the options that need no measurement before the run
 _NON_OPTION_ENV_VARS = (
     "auto",
     "config",
@@ -183,8 +184,8 @@ def resolve_options(
         if option in auto:
             values |= {option: file[option]} if option in file else {}
             sources[option] = source_of_auto(option, flags, environment, config)
-        elif accepts_auto and option == "scale_lr" and (source := source_of_auto(option, flags, environment)):
-            values[option] = "auto"
+        elif accepts_auto and option in _VALUES_OF_AUTO and (source := source_of_auto(option, flags, environment)):
+            values[option] = _VALUES_OF_AUTO[option]
             sources[option] = source
         elif option in flags:
             values[option] = parse_option_value(option, flags[option], option_to_flag(option))
@@ -271,7 +272,7 @@ def _expand_auto_key(file: dict[str, object], environment: Mapping[str, str]) ->
     """Adds the settings that ``auto = true`` stands for. An option's own key wins, and so does PACELINE_AUTO."""
     if not file.get("auto") or environment.get(env_var_name("auto")):
         return file
-    return {**dict.fromkeys(_OPTIONS_OF_AUTO, "auto"), **file}
+    return {**dict.fromkeys(_OPTIONS_OF_AUTO, "auto"), **_VALUES_OF_AUTO, **file}
 
 
 def runs_root_directory(flags: Flags) -> Path:

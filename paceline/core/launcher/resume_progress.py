@@ -14,7 +14,12 @@ from paceline.core.checkpoint.missing_workers import missing_workers_warning, re
 from paceline.core.checkpoint.part_positions import find_misplaced_ranks
 from paceline.core.checkpoint.sync_mode_conversion import count_finished_steps
 from paceline.core.memory.run_state import RunState
-from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
+from paceline.core.positions.data_position import (
+    has_same_sharding,
+    make_epoch_id,
+    saved_batch_counts,
+    saved_batch_split,
+)
 from paceline.core.positions.position_record import restore_positions
 from paceline.core.positions.stream_logs import has_epoch_begun
 from paceline.core.variables import variable_files
@@ -79,6 +84,7 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
         if has_epoch_begun(loader_state):
             by_shard = READ_BY_SHARD if loader_state.get("grouped") else READ_BY_UNGROUPED_SHARD
             run_state.stream_readings[loader_id] = by_shard if loader_state.get("by_shard") else READ_WHOLE
+    run_state.batch_split[0] = saved_batch_split(state)
     restore_positions(state, run_state, job)
     run_state.early_stopping_stats.restore(state["accounts"])
     run_state.early_stopping_stats.total_steps = float(count_finished_steps(state) * job.workers)

@@ -198,6 +198,7 @@ class RunState(TrackedRunState):
     is_balance_requested = _shared_array_field(1)  # 1 once ``--pace auto`` has turned ``--balance`` on
     needs_equal_batches = _shared_array_field(1)  # 1 if it must not do so
     resizable_batch_size = _shared_array_field(1)  # the training loader's; 0 unless its batches can be resized
+    batch_split = _shared_array_field(1)  # the workers' decision; read ``ProcessContext.batch_split``
     requested_snapshot_step = _shared_array_field(1)  # see ``RankCalls.request_snapshots``
     has_several_optimizers = _shared_array_field(1)  # 1 once a script has wrapped a second optimizer, or one again
     is_stop_agreed = _shared_array_field(1)

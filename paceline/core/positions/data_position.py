@@ -16,6 +16,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.stream_logs import read_log_text
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.loader_progress import LoaderProgress
 from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory
 from paceline.protocol.stream_log import READ_BY_SHARD
@@ -111,7 +112,8 @@ def data_state_dict(
             loader_state["stream_log"] = stream_log
             loader_state |= {"by_shard": reading >= READ_BY_SHARD, "grouped": reading == READ_BY_SHARD}
         loader_states.append(loader_state)
-    job_state = {"workers": len(workers), "assign": job.assign, "seed": job.seed, "splits": job.split_batches}
+    job_state = {"workers": len(workers), "assign": job.assign, "seed": job.seed}
+    job_state |= {"batch_split": int(context.batch_split)}
     job_state |= {"per_step": job.batches_per_step, "initial_workers": job.workers}
     progress = {
         "loaders": loader_states,
@@ -196,14 +198,19 @@ def _is_legacy_checkpoint(loader_state: Mapping[str, Any]) -> bool:
     return "size" not in loader_state
 
 
+def saved_batch_split(state: Mapping[str, Any]) -> BatchSplit:
+    """Checkpoints up to version 0.8.0 store only whether the run had ``--split-batches``."""
+    return BatchSplit(state.get("batch_split", BatchSplit.DIVIDED if state.get("splits") else BatchSplit.PER_WORKER))
+
+
 def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBatches, ...], ...]:
     """Returns, for each loader, which batches of its unfinished epoch the checkpoint counts as trained on. Raises
     ConfigError if the epoch began with another value of ``--split-batches`` or ``--batches-per-step``.
     """
     per_loader = []
-    if state.get("splits", False) != job.split_batches and any(
-        sum(loader_state["done"]) for loader_state in state["loaders"]
-    ):
+    was_split = saved_batch_split(state) is BatchSplit.DIVIDED
+    changes_split = was_split != job.split_batches and not job.chooses_batch_split
+    if changes_split and any(sum(loader_state["done"]) for loader_state in state["loaders"]):
         word = "without" if job.split_batches else "with"
         raise ConfigError(
             f"this run is in the middle of an epoch that began {word} --split-batches",

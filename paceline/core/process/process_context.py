@@ -14,6 +14,7 @@ from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.process_config import ProcessConfig, RoleOverride, decode_job
 from paceline.errors import UsageError
+from paceline.protocol.batch_split import BatchSplit, current_batch_split
 from paceline.system import segment
 
 
@@ -56,6 +57,10 @@ class ProcessContext:
     def display_name(self) -> str:
         """The name of this process in messages, such as ``worker 0``."""
         return f"{self.role} {list(self.job.parties)[self.rank] if self.role == 'party' else self.rank}"
+
+    @property
+    def batch_split(self) -> BatchSplit:
+        return current_batch_split(self.job, self.run_state.batch_split[0])
 
     def notify_waiters(self) -> None:
         """Wakes the processes that wait for this worker, or for any worker, to change shared state.

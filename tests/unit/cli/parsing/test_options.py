@@ -86,6 +86,7 @@ def test_every_option_has_environment_variable() -> None:
         "kv_cache": "on",
         "step_times": "0.1,0.2",
         "keep_choosing": "pace",
+        "auto_split": "1",
         "run_dir": "elsewhere",
         "engine": "ray",
         "hosts": "localhost,10.0.0.7",  # without effect here
@@ -142,6 +143,7 @@ def test_every_option_has_environment_variable() -> None:
         kv_cache="on",
         step_times="0.1,0.2",
         keep_choosing="pace",
+        auto_split=True,
         clip=0.5,
         restarts=5,
         min_workers=2,
