@@ -25,3 +25,12 @@ def current_batch_split(job: Job, decided: int) -> BatchSplit:
     if job.chooses_batch_split:
         return BatchSplit(decided)
     return BatchSplit.DIVIDED if job.split_batches else BatchSplit.PER_WORKER
+
+
+def describe_changed_job(batch_size: int, factor: int, num_steps: int | None, reason: str = "", unit: str = "") -> str:
+    """Returns the line for a run whose steps have ``factor`` of the script's batches. ``batch_size``: 0 if unknown.
+    ``num_steps``: the script's, in the span that ``unit`` names. ``reason``: why the batches are not divided."""
+    text = f"batch {batch_size} becomes {factor * batch_size}" if batch_size else f"a step has {factor} batches"
+    if num_steps is not None and num_steps > 1:
+        text += f", {num_steps:,} steps{unit and f' {unit}'} become {-(-num_steps // factor):,}"
+    return f"note: {text}" + (f"; batches are not divided, since {reason}" if reason else "")
