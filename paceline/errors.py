@@ -8,6 +8,7 @@ PacelineError                1   any other error
 │   ├── UnsupportedStepError   3   a step needs torch's own process groups
 │   └── ReplayError          3   a restarted script cannot repeat its steps
 │       ├── SkipError        3   a restarted script cannot continue from its snapshot
+│       ├── UndividedBatchError  3   a library's script must start again with whole batches
 │       └── LocalRankError   3   a script on another machine uses LOCAL_RANK as its global rank
 ├── HostError                4   the machine lacks something: memory, a port, a kernel feature
 ├── WorkersLost              5   fewer workers are left than the run needs
@@ -141,6 +142,10 @@ class ReplayError(ConfigError):
 
 class SkipError(ReplayError):
     """A restarted script cannot continue from its snapshot. Ends only this worker, whose replacement skips no step."""
+
+
+class UndividedBatchError(ReplayError):
+    """Ends each worker before the first step. Their replacements do not divide the script's batches."""
 
 
 class LocalRankError(ReplayError):

@@ -42,7 +42,8 @@ NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline
 # Replaces the class of a rank's first error on the machine to which it has moved.
 _FAILED_AFTER_MOVE = "FailedAfterMove"
 _REMOVED = "Removed"  # the error class of a worker that is killed because it must leave at once
-_FALLBACK_ERRORS = ("SkipError", "LocalRankError")  # the next process avoids the cause
+_UNDIVIDED_BATCH = "UndividedBatchError"  # all workers start again, which is no fault
+_FALLBACK_ERRORS = ("SkipError", "LocalRankError", _UNDIVIDED_BATCH)  # the next process avoids the cause
 _RETRIED_ERRORS = ("WorkersLost", "Poisoned", *_FALLBACK_ERRORS)
 _OUTCOME_BY_ERROR_CLASS = {
     "WorkersLost": "its place is kept",  # a worker on another host was lost; its host may come back
@@ -402,7 +403,7 @@ class Coordinator:
             collective_id: requests for collective_id, requests in self._pending_collectives.items() if requests
         }
         worker.num_step_reports = 0
-        worker.consecutive_deaths += 1
+        worker.consecutive_deaths += failure.error_class != _UNDIVIDED_BATCH
         is_expendable = self._is_expendable(rank)
         was_removed = is_expendable and rank not in self._desired_ranks
         may_restart = max(worker.consecutive_deaths, worker.num_nonfinite_restarts) <= self._max_restarts
@@ -410,6 +411,9 @@ class Coordinator:
             if failure.error_class == _FAILED_AFTER_MOVE:
                 warning = self._format_failed_start(rank, "its place is kept", failure)
                 return [ShowMessage("failed_after_move", warning, "worker", rank), ReplaceProcess(rank)]
+            if failure.error_class == _UNDIVIDED_BATCH:
+                note = ShowMessage("note", f"note: {what}; the script starts again")
+                return [*[note] * (rank == 0), ReplaceProcess(rank)]
             if worker.is_moving:
                 return [ShowMessage("move", what, "worker", rank), ReplaceProcess(rank)]
             return replacement_effects("worker", rank, what, outcome)

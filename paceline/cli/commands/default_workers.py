@@ -8,12 +8,11 @@ from dataclasses import replace
 
 from paceline.cli.parsing.options import RunOptions
 from paceline.cli.parsing.script_inspection import literals_and_names_by_file
+from paceline.config.ddp_scripts import LIBRARY_KINDS
 from paceline.core.process.entrypoint import Script
 from paceline.errors import UsageError
 from paceline.system.apple_gpu import has_apple_gpu
 from paceline.system.host_load import count_gpus
-
-_KINDS_THAT_CHOOSE_A_GPU = ("trainer", "lightning", "accelerate")
 
 
 def fit_workers_to_gpus(settings: RunOptions, program: Script) -> RunOptions:
@@ -37,7 +36,7 @@ def count_gpus_for_script(program: Script, script_kind: str | None) -> int:
     ``torch.accelerator``. A wrong guess only costs speed, since workers can share a GPU.
     """
     device_type, num_gpus = ("mps", 1) if has_apple_gpu() else ("cuda", count_gpus())
-    if not num_gpus or script_kind in _KINDS_THAT_CHOOSE_A_GPU:
+    if not num_gpus or script_kind in LIBRARY_KINDS:
         return num_gpus
     sources = (file.read_text(encoding="utf-8", errors="replace") for file in literals_and_names_by_file(program))
     pattern = re.compile(rf"\b({device_type}|torch\.accelerator)\b")

@@ -482,6 +482,21 @@ TRANSFORMERS = Patch(
     why="the Trainer uses DDP on CPUs too, reports its evaluations, and averages the weights before saving with "
     "--pace local:H",
 )
+DIVIDED_BATCHES = Patch(
+    *_in_each("accelerate.accelerator", "prepare_data_loader Accelerator.prepare"),
+    "accelerate.scheduler:AcceleratedScheduler.step",
+    *_in_each(
+        "transformers.trainer",
+        "Trainer.create_accelerator_and_postprocess Trainer.set_initial_training_values "
+        "Trainer.get_total_train_batch_size Trainer.get_batch_samples Trainer.training_step",
+    ),
+    *_in_each(
+        "lightning.pytorch pytorch_lightning", "trainer.connectors.data_connector._DataConnector._prepare_dataloader"
+    ),
+    *_in_each("lightning.fabric lightning_fabric", "Fabric._setup_dataloader"),
+    when=f"{_IN_UNCHANGED_SCRIPTS} that imports one of these libraries",
+    why="with --auto or --split-batches, the workers divide each step that the script would take in one process",
+)
 LIGHTNING = Patch(
     *_in_each(
         "lightning.pytorch pytorch_lightning",

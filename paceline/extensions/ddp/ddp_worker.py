@@ -27,6 +27,7 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.events import ON_DEVICE
+from paceline.extensions.ddp.batch_division import BatchDivision
 from paceline.extensions.ddp.data_parallel import BROADCAST_CALL, COMPARISON_CALL, BufferBroadcaster
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.fallback_checks import FallbackChecks
@@ -76,6 +77,7 @@ class DdpWorker(Worker):
         self._last_buffer_broadcast_step = 0  # only with local steps
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self._after_training_epoch)
         follow_loader_subclasses(self._loaders)
+        self.division = BatchDivision(runtime, self.log, self._loaders)
         self._seeds = SeedRecorder(self.log)
         self.fallback = FallbackChecks(runtime, self.log, self.models, self.shared_param_ids)
         self._replay_report = ReplayReport(runtime, self.log, files)
@@ -252,6 +254,7 @@ class DdpWorker(Worker):
             self.local_rank_change.check_given_ranks(self._loaders.list_shard_indices())
         self.fallback.check_for_unknown_updates(self._gradient_averager)
         self.wrap_new_optimizers()
+        self.division.before_forward(self.models)
         self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
         with suppress(ConfigError):
@@ -289,9 +292,13 @@ class DdpWorker(Worker):
         self._num_backward_passes += 1
         self.fallback.before_backward(self._num_backward_passes)
         self._has_replayed_gradients = self.log.is_replaying
+        weight = 1.0
+        if self.dist_optimizers:
+            pause = nullcontext if self._gradient_averager is None else self._gradient_averager.paused
+            weight = self.division.before_backward(loss, self.models, pause)
         if loss.numel() == 1 and self.dist_optimizers:
             self.log.remember_tensors([loss])
-            self._loss = (0 if self._loss is None else self._loss) + loss.detach() / scale
+            self._loss = (0 if self._loss is None else self._loss) + loss.detach() * weight / scale
 
     def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         norm = 0.0

@@ -13,7 +13,7 @@ import linecache
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
@@ -111,6 +111,15 @@ class BackwardAverager:
             self._notify_user(
                 f"note: {location} reads p.grad, so each backward pass averages, which is slower", NOTE_ONCE
             )
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keeps the backward passes inside the ``with`` block from averaging."""
+        self._is_queued = True
+        try:
+            yield
+        finally:
+            self._is_queued = False
 
     def _queue_average(self, _: Tensor) -> None:
         if not self._is_queued:

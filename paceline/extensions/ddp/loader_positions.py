@@ -131,6 +131,8 @@ class TrackedBatches:
         self.loader = loader
         self._tracker = tracker
         self._steps_at_start = tracker.get_num_steps()
+        if getattr(loader, "num_workers", 0):  # torch then draws the order at once, else for the first batch
+            tracker.before_sampling(loader)
         self._open(None, 0)
 
     def _open(self, target: LoaderPosition | None, num_skipped: int) -> None:
@@ -205,6 +207,8 @@ class TrackedBatches:
         return self
 
     def __next__(self) -> Any:
+        if not (self.position.num_batches or self.position.is_exhausted or getattr(self.loader, "num_workers", 0)):
+            self._tracker.before_sampling(self.loader)
         if (batch := self._fetch()) is _END:
             if self._tracker.get_num_steps() > self._steps_at_start:
                 self._tracker.after_training_epoch()
@@ -227,6 +231,7 @@ class LoaderTracker:
     def __init__(self, get_num_steps: Callable[[], int], after_training_epoch: Callable[[], None]) -> None:
         self.get_num_steps = get_num_steps
         self.after_training_epoch = after_training_epoch
+        self.before_sampling: Callable[[DataLoader[Any]], None] = lambda _: None  # a replay's skip does not call it
         self.original_iter = DataLoader.__iter__
         self._id_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], tuple[int, int]]()
         self._all_loaders = weakref.WeakSet[DataLoader[Any]]()
@@ -234,6 +239,7 @@ class LoaderTracker:
         self._batches_by_id = weakref.WeakValueDictionary[tuple[int, int], TrackedBatches]()
         self._epoch_batches: Callable[[], TrackedBatches | None] = lambda: None
         self._latest_batches: Callable[[], TrackedBatches | None] = lambda: None
+        self._latest_loader: Callable[[], DataLoader[Any] | None] = lambda: None
         self.epoch = 0
         self.is_read_by_thread = False
 
@@ -254,6 +260,11 @@ class LoaderTracker:
         if batches.loader in self._id_by_loader:
             self._batches_by_id[self._id_by_loader[batches.loader]] = batches
         return batches
+
+    @property
+    def latest_loader(self) -> DataLoader[Any] | None:
+        """The last loader that has yielded a batch while autograd was enabled."""
+        return self._latest_loader()
 
     def evaluation_loaders(self) -> list[DataLoader[Any]]:
         """Returns the loaders that have never yielded a batch while autograd was enabled."""
@@ -280,6 +291,7 @@ class LoaderTracker:
         if self._latest_batches() is batches:
             return
         self._latest_batches = weakref.ref(batches)
+        self._latest_loader = weakref.ref(batches.loader)
         self.is_read_by_thread |= threading.current_thread() is not threading.main_thread()
         if batches.loader not in self._id_by_loader:
             num_steps, count = self._latest_id

@@ -32,6 +32,7 @@ _MAX_OPTIONAL_BYTES = 16 << 20
 # Names of values that a history stores before its first step.
 _ARCHIVE_VALUE = "the archive of steps"
 _NO_SKIPS_VALUE = "a skip has failed"
+_FIRST_CALL_VALUE = "the number of the first collective"
 _OLD_HISTORY_VALUE = "a run of version 0.5 or earlier"
 _NEW_HISTORY_VALUE = "a run of version 0.7 or later"
 _NEWEST_HISTORY_VALUE = "a run of version 0.8 or later"
@@ -87,6 +88,7 @@ class ReplayLog:
         calls = [record for record in self._records if isinstance(record, CallRecord)]
         self._recorded_calls = {(r.is_collective, r.call_id): r for r in calls if r.call_id >= 0}
         self._recorded_values = {(r.name, r.num_steps_before, ~r.call_id): r.result for r in calls if r.call_id < 0}
+        self._num_calls[True] = int(self.find_value(_FIRST_CALL_VALUE, (0, 0)) or 0)
         # True from the start of a replay until the script's first new step.
         self.is_recovering = self.has_steps_to_replay
         self._is_replacement = self.has_steps_to_replay and not self.is_resumed
@@ -150,6 +152,13 @@ class ReplayLog:
 
     def request_replay_of_all_steps(self) -> None:
         self._append(_value_record(_NO_SKIPS_VALUE))
+        self.save_all()
+
+    def forget_calls(self) -> None:
+        """Lets the next process make other calls than this one. All ranks must call this after the same collective,
+        before the first step."""
+        self._records = [record for record in self._records if isinstance(record, CallRecord) and record.call_id < 0]
+        self._records.append(_value_record(_FIRST_CALL_VALUE, b"%d" % self._num_calls[True]))
         self.save_all()
 
     # --- calls ---
