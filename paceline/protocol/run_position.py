@@ -17,6 +17,8 @@ class ScheduleSize(NamedTuple):
     # True if the script has read that length, and created its schedulers, before training. N then stays the initial
     # number of workers. Otherwise it is their current number, so that the schedule follows the steps.
     is_by_length: bool = False
+    # True if the schedule is sized by the undivided loader. ``initial_length`` is then that loader's, and N is 1.
+    is_undivided: bool = False
 
 
 class RunPosition(NamedTuple):
