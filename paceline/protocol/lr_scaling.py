@@ -1,20 +1,28 @@
-"""Decides by which factor ``--scale-lr`` multiplies the learning rates.
+"""Decides how ``--scale-lr`` changes the learning rates and the momentum. ``auto`` makes up only for what differs from
+the script's own job.
 
-The average of n workers' noisy updates is shorter than one update. ``auto`` makes up for that with the *gain* of
-AdaScale (Johnson et al. 2020): the mean squared norm of the updates, divided by the squared norm of their average. It
-is 1 if all updates agree, and n if they are only noise. docs/design/gradient-exchange.md has the reasons.
+The average of n workers' noisy updates is shorter than one update. The remedy is the *gain* of AdaScale (Johnson et al.
+2020): the mean squared norm of the updates, divided by the squared norm of their average. It is 1 if all updates agree,
+and n if they are only noise. With n times the batch, the momentum would also remember n times as many samples, so it is
+raised to the power of n. docs/design/gradient-exchange.md has the reasons.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from enum import Enum
-from typing import NamedTuple
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+
+from paceline.paces import Pace
+from paceline.protocol.batch_split import BatchSplit
 
 _DECAY_PER_STEP = 0.9
 _MIN_DECAY = 0.5  # of a long period, whose one measurement is no more exact than a step's
 # How far the factor may let SGD's local steps move the weights, as a fraction of their norm. Noisy steps add up to the
-# square root of their number. ``benchmarks.final_model`` shows the effect of these numbers.
+# square root of their number.
 _MAX_CHANGE_PER_STEP = 0.04
 _MAX_CHANGE_PER_PERIOD = 0.15
 _OSCILLATION_COSINE = -0.3
@@ -25,6 +33,22 @@ class OptimizerFamily(Enum):
     SGD = "sgd"  # a step is proportional to the learning rate and to the gradients
     ADAM = "adam"  # a step is proportional to the learning rate, whatever the size of the gradients
     OTHER = "other"  # ``auto`` leaves its rate alone
+
+
+# SGD's rate rises as its momentum falls, and with a higher power that has made training diverge.
+_MAX_MOMENTUM_POWER = {OptimizerFamily.SGD: 2, OptimizerFamily.ADAM: 4}
+
+
+class StepScaling(msgspec.Struct, frozen=True, array_like=True):
+    """How an optimizer's step differs from the script's settings. ``scale_settings`` applies it."""
+
+    lr: Annotated[float, msgspec.Meta(gt=0)] = 1.0  # multiplies the learning rates
+    momentum_power: Annotated[int, msgspec.Meta(ge=1, le=max(_MAX_MOMENTUM_POWER.values()))] = 1
+    keeps_weight_decay: bool = False  # True if ``lr`` must not make the weights decay faster
+    is_measured: bool = False  # True if the workers send sketches of their updates
+
+
+NO_SCALING = StepScaling()
 
 
 class GainEstimate(NamedTuple):
@@ -69,14 +93,41 @@ def stable_sync_scale(scale: float, cosine: float, num_workers: int) -> float:
     return scale / 2 if cosine < _OSCILLATION_COSINE else float(num_workers)
 
 
-def choose_lr_scale(
-    setting: str | float, estimate: GainEstimate, num_workers: int, family: OptimizerFamily, *, averages_gradients: bool
-) -> float:
-    """``setting``: the value of ``--scale-lr``."""
-    if setting == "auto":
-        gain = 1.0 if family is OptimizerFamily.OTHER else estimate.gain(num_workers)
-        # Adam divides an averaged gradient by its size, which already gives the square root of the gain.
-        return math.sqrt(gain) if family is OptimizerFamily.ADAM and averages_gradients else gain
-    if isinstance(setting, str):
-        return math.sqrt(num_workers) if setting == "sqrt" else float(num_workers)
-    return float(setting)
+def choose_scaling(
+    setting: str | float, gain: float, num_workers: int, family: OptimizerFamily, split: BatchSplit, pace: Pace
+) -> StepScaling:
+    """``setting``: the value of ``--scale-lr``. ``gain``: see ``GainEstimate.gain``."""
+    if setting != "auto":
+        named: dict[str | float, float] = {"sqrt": math.sqrt(num_workers), "linear": num_workers}
+        return StepScaling(float(named.get(setting, setting)))
+    if family is OptimizerFamily.OTHER or split is BatchSplit.SIZED_BY_SCRIPT:
+        return NO_SCALING
+    if split is BatchSplit.DIVIDED:
+        if family is OptimizerFamily.SGD or pace.averages_gradients:
+            return NO_SCALING
+        # Each worker's Adam divides by the size of its own gradients, which are noisier than those of whole batches.
+        return StepScaling(math.sqrt(gain), keeps_weight_decay=True, is_measured=True)
+    # Adam divides an averaged gradient by its size, which already gives the square root of the gain.
+    factor = math.sqrt(gain) if family is OptimizerFamily.ADAM and pace.averages_gradients else gain
+    return StepScaling(factor, min(num_workers, _MAX_MOMENTUM_POWER[family]), is_measured=True)
+
+
+def scale_settings(group: Mapping[str, Any], scaling: StepScaling) -> dict[str, Any]:
+    """Returns the settings of a parameter group that ``scaling`` changes, with their new values."""
+    if group.get("lr") is None:
+        return {}
+    changes: dict[str, Any] = {}
+    factor = scaling.lr
+    power = scaling.momentum_power
+    if power > 1 and "betas" in group:
+        # The second beta stays. Scaling it gains nothing, and would falsify the bias correction for hundreds of steps
+        # after a worker joins or leaves.
+        changes["betas"] = group["betas"][0] ** power, group["betas"][1]
+    elif power > 1 and group.get("momentum"):
+        changes["momentum"] = group["momentum"] ** power
+        factor *= sum(group["momentum"] ** k for k in range(power))  # SGD's steps are as long as 1 / (1 - momentum)
+    if factor != 1.0:
+        changes["lr"] = group["lr"] * factor
+        if scaling.keeps_weight_decay and group.get("weight_decay") and group.get("decoupled_weight_decay", True):
+            changes["weight_decay"] = group["weight_decay"] / factor
+    return changes

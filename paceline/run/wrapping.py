@@ -18,11 +18,12 @@ from paceline.core.exchange.optimizer_state_view import OptimizerStateView
 from paceline.core.params import unsharded_step
 from paceline.core.params.closure_probe import ClosureUse, check_required_closure, detect_closure_use
 from paceline.core.params.flat_layout import is_excluded_from_layout, unique_parameter_names
-from paceline.core.params.optimizers import has_lr, inner_optimizers, lr_scaled, parameter_set
+from paceline.core.params.optimizers import has_lr, inner_optimizers, parameter_set, scaled_in_place
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
 from paceline.errors import format_warning
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.lr_scaling import OptimizerFamily
 from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
 from paceline.run import scheduler_patch
@@ -56,6 +57,7 @@ class WrappedOptimizer:
         (optimizer, *sibling_optimizers) = inner_optimizers(optimizer)
         check_required_closure(optimizer)
         self._has_checked_closure = False
+        self._has_checked_rates = not worker.job.scales_lr
         self._optimizer = optimizer
         self._worker = worker
         self._models = models
@@ -99,17 +101,29 @@ class WrappedOptimizer:
         self._registered_param_ids = [id(parameter) for parameter in all_parameters]
         dist_optimizer.before_grad_norm_callback = self._reregister_for_grad_norm
         if dist_optimizer.original_step_caller is not None:
-            dist_optimizer.original_step_caller.original_step = self._step_with_scaled_lr
-        if dist_optimizer.has_auto_lr_scale and dist_optimizer.family is OptimizerFamily.OTHER:
-            worker.runtime.show_notice(_OWN_LR_NOTE.format(type(optimizer).__name__), NOTE_ONCE)
-        elif worker.job.scales_lr and not all(map(has_lr, optimizer.param_groups)):
-            worker.runtime.show_notice(_NO_LR_WARNING, SHOW_ONCE)
+            dist_optimizer.original_step_caller.original_step = self._step_with_scaling
         self._install_state_view(dist_optimizer)
         return dist_optimizer
 
-    def _step_with_scaled_lr(self) -> Any:
-        with lr_scaled(self._optimizer.param_groups, self.dist_optimizer.lr_scale):
+    def _step_with_scaling(self) -> Any:
+        with scaled_in_place(self._optimizer.param_groups, self.dist_optimizer.scaling):
             return self._original_step()
+
+    def _report_unscaled_rates(self) -> None:
+        """Call it in a step, when the run has decided whether it divides the batches."""
+        self._has_checked_rates = True
+        runtime = self._worker.runtime
+        is_auto = self.dist_optimizer.has_auto_lr_scale
+        is_other_family = is_auto and self.dist_optimizer.family is OptimizerFamily.OTHER
+        if not is_other_family and all(map(has_lr, self._optimizer.param_groups)):
+            return
+        keeps_batch = (BatchSplit.DIVIDED, BatchSplit.SIZED_BY_SCRIPT)
+        if is_auto and runtime.propose_batch_split(BatchSplit.UNDECIDED) in keeps_batch:
+            return
+        if is_other_family:
+            runtime.show_notice(_OWN_LR_NOTE.format(type(self._optimizer).__name__), NOTE_ONCE)
+        else:
+            runtime.show_notice(_NO_LR_WARNING, SHOW_ONCE)
 
     def _install_state_view(self, dist_optimizer: DistOptimizerBase) -> None:
         if dist_optimizer.original_step_caller is not None:
@@ -166,6 +180,8 @@ class WrappedOptimizer:
         """Returns ``closure_loss``, or that of a later step if a replay has skipped ahead."""
         result = self._worker.closure_result
         result.loss = closure_loss
+        if not self._has_checked_rates:
+            self._report_unscaled_rates()
         norms = None
         if self._lr_range_test.is_enabled or self._gradient_norm_meter.is_enabled:
             step = self._worker.runtime.step_number

@@ -57,8 +57,15 @@ def test_unchanged_script_is_measured_before_gradients_are_averaged(read: str, r
 def test_other_optimizer_keeps_rate_with_one_note(pace: str, runner: Runner) -> None:
     script = DDP_SCRIPT.replace("READ", "pass").replace("SGD", "Adadelta")
     ended = runner.run(script, "--scale-lr", "auto", "--pace", pace)
-    assert {metric["values"]["lr_scale"] for metric in ended.metrics if "values" in metric} == {1}
+    assert not any("lr_scale" in metric.get("values", ()) for metric in ended.metrics)
     assert (ended.out + ended.err).count("Adadelta keeps its learning rate") == 1
+
+
+@pytest.mark.parametrize("optimizer", ["SGD", "Adadelta"])
+def test_divided_batches_show_no_factor_and_no_note(optimizer: str, runner: Runner) -> None:
+    script = EMBEDDING_SCRIPT.replace("paceline.Embedding(4)", "torch.nn.Embedding(5, 4)").replace("SGD", optimizer)
+    ended = runner.run(script, "--scale-lr", "auto", "--split-batches", args=["0.1"])
+    assert "scale" not in ended.out + ended.err + str(ended.metrics)
 
 
 @pytest.mark.parametrize("script", ["wrap", pytest.param("ddp", marks=pytest.mark.long)])

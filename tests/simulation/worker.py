@@ -694,7 +694,7 @@ class SimulatedReplica:
     def publish_optimizer_state(self, optimizer: Any) -> None:
         self._claims.puts(self._rank)
 
-    def write_hyperparameters(self, optimizer: Any, lr_scale: float = 1.0) -> None:
+    def write_hyperparameters(self, optimizer: Any, scaling: Any = None) -> None:
         self._claims.may_push(self._rank)
 
     def bind_to_shared_parameters(self, pages: None = None) -> None:

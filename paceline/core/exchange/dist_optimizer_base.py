@@ -21,7 +21,7 @@ from paceline.core.params.count_sketch import count_sketch
 from paceline.core.params.flat_layout import is_active_rows_weight, trainable_parameters
 from paceline.core.params.optimizer_family import detect_family
 from paceline.paces import Pace
-from paceline.protocol.lr_scaling import OptimizerFamily
+from paceline.protocol.lr_scaling import NO_SCALING, OptimizerFamily
 
 
 class DistOptimizerBase:
@@ -34,7 +34,7 @@ class DistOptimizerBase:
     replica: ParameterReplica
     models: Sequence[nn.Module] = ()  # those with its parameters; their other tensors are offloaded with these
     has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
-    lr_scale = 1.0  # the factor of ``--scale-lr`` for the next step
+    scaling = NO_SCALING  # that of ``--scale-lr`` for the next step
     # A sketch of the next update that was made in advance, or on another host; None: ``take_sketch`` makes it.
     pending_sketch: bytes | None = None
     copy_shared_state: Callable[[], None] = staticmethod(lambda: None)  # to ``optimizer.state``
@@ -74,6 +74,11 @@ class DistOptimizerBase:
     def family(self) -> OptimizerFamily:
         """``OTHER`` without ``--scale-lr auto``. A proxy sets its worker's, since its optimizer lacks attributes."""
         return detect_family(self.optimizer) if self.has_auto_lr_scale else OptimizerFamily.OTHER
+
+    @property
+    def lr_scale(self) -> float:
+        """The factor that the metrics show; 0 if ``--scale-lr`` leaves this optimizer alone."""
+        return 0.0 if self.scaling == NO_SCALING else self.scaling.lr
 
     @property
     def original_step_caller(self) -> Any:
@@ -127,9 +132,9 @@ class DistOptimizerBase:
 
     def take_sketch(self) -> bytes:
         """Returns the sketch of the gradient, or of the ended period's update, and one more float32: the weights'
-        relative change in SGD's local steps, or 0. Empty unless ``--scale-lr auto`` applies."""
+        relative change in SGD's local steps, or 0. Empty unless ``--scale-lr auto`` measures."""
         sketch, self.pending_sketch = self.pending_sketch, None
-        if sketch is not None or self.family is OptimizerFamily.OTHER:
+        if sketch is not None or not self.scaling.is_measured:
             return sketch or b""
         change = 0.0
         if self.period.takes_local_steps:

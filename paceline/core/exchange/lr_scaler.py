@@ -1,4 +1,4 @@
-"""Gives all workers the same factor for ``--scale-lr`` (``protocol/lr_scaling.py``).
+"""Gives all workers the same scaling for ``--scale-lr`` (``protocol/lr_scaling.py``).
 
     a worker's update --count_sketch.py--> its row in shared memory --after the step--> the gain's moving sums
 
@@ -10,15 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
 import numpy as np
+from torch import optim
 
 from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.params.optimizers import needs_unsharded_step
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol import messages
 from paceline.protocol.lr_scaling import (
     GainEstimate,
     OptimizerFamily,
-    choose_lr_scale,
+    StepScaling,
+    choose_scaling,
     stable_local_scale,
     stable_sync_scale,
 )
@@ -29,7 +33,11 @@ _BACK_OFF_NOTE = "note: --scale-lr auto lowers its factor while SGD's steps are 
 
 class LrScaler:
     def __init__(
-        self, context: ProcessContext, memory: OptimizerMemory, get_family: Callable[[], OptimizerFamily]
+        self,
+        context: ProcessContext,
+        memory: OptimizerMemory,
+        optimizer_class: type,
+        get_family: Callable[[], OptimizerFamily],
     ) -> None:
         assert context.job.scale_lr is not None
         self._setting = context.job.scale_lr
@@ -37,29 +45,35 @@ class LrScaler:
         self._slots = memory.worker_slots
         self._shared = memory.lr_scaling
         self._get_family = get_family
+        self._optimizer_class = optimizer_class
         self._pace = context.job.pace
 
-    def scale_after(self, step: int) -> float:
-        """Returns the factor for the steps that follow synchronous step ``step``. Takes the run's lock."""
+    def scaling_after(self, step: int) -> StepScaling:
+        """Returns the scaling of the steps that follow synchronous step ``step``. Takes the run's lock."""
         with self._context.lock:
             estimate = self.estimate_after(step)
             num_workers = int(self._shared["num_workers"])
         if estimate.cap and not self._shared["has_reported_cap"]:
             self._context.channel.send(messages.UserNotice(_BACK_OFF_NOTE, messages.NOTE_ONCE))
             self._shared["has_reported_cap"] = True
-        return choose_lr_scale(
-            self._setting, estimate, num_workers, self._get_family(), averages_gradients=self._pace.averages_gradients
-        )
+        gain = estimate.gain(num_workers)
+        split = self._context.batch_split
+        scaling = choose_scaling(self._setting, gain, num_workers, self._get_family(), split, self._pace)
+        if needs_unsharded_step(self._optimizer_class):  # a class that is not torch's may use ``betas`` differently
+            return msgspec.structs.replace(scaling, momentum_power=1)
+        if self._optimizer_class in (optim.Adam, optim.Adamax):  # their weight decay is a part of the gradient
+            return msgspec.structs.replace(scaling, keeps_weight_decay=False)
+        return scaling
 
     def publish_sketch(self, step: int, sketch: bytes) -> None:
         """Call it before this worker's push of ``step``. An empty sketch leaves the worker out of the measurement."""
         if len(sketch) == self._shared["sketches"][0].nbytes:
-            self.scale_after(step - 1)
+            self.scaling_after(step - 1)
             self._shared["sketches"][self._context.rank] = np.frombuffer(sketch, np.float32)
             self._shared["sketch_steps"][self._context.rank] = step
 
     def estimate_after(self, step: int) -> GainEstimate:
-        """Call it under the run's lock, or after ``scale_after(step)``."""
+        """Call it under the run's lock, or after ``scaling_after(step)``."""
         shared = self._shared
         estimate = GainEstimate(*shared["estimate"].tolist())
         if shared["next_step"] <= step:

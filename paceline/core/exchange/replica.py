@@ -32,6 +32,7 @@ from paceline.core.params.gradient_writer import FLOAT32_VECTOR_NAME, GradientWr
 from paceline.core.params.optimizer_state import SharedOptimizerState
 from paceline.core.params.relative_change import relative_change
 from paceline.errors import ConfigError
+from paceline.protocol.lr_scaling import NO_SCALING, StepScaling
 from paceline.system.copy_on_write import CopyOnWriteMapping
 
 # Number of values to compare at a time. It is small enough for torch to reuse the memory of the temporary result.
@@ -521,11 +522,11 @@ class ParameterReplica:
         """An unchanged parameter, such as a frozen one, gets no outer gradient, so that momentum does not move it."""
         self.write_has_grad_mask(bytes(map(_has_nonzero, self._dense_grad_views.values())))
 
-    def write_hyperparameters(self, optimizer: optim.Optimizer, lr_scale: float = 1.0) -> None:
+    def write_hyperparameters(self, optimizer: optim.Optimizer, scaling: StepScaling = NO_SCALING) -> None:
         """Writes the optimizer's hyper-parameters to shared memory if a scheduler or the script has changed them."""
         if self._hyperparameter_tracker is None or self._hyperparameter_tracker.optimizer is not optimizer:
             self._hyperparameter_tracker = optimizers.HyperparameterWatcher(optimizer)
-        settings = self._hyperparameter_tracker.poll_changes(lr_scale)
+        settings = self._hyperparameter_tracker.poll_changes(scaling)
         if settings is None:
             return
         # Drop the options ``fused`` and ``foreach``: the choice of kernels cannot change during training.

@@ -26,9 +26,10 @@ from paceline.core.params.c_calls import address_of
 from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.params.optimizer_state import SharedOptimizerState
-from paceline.core.params.optimizers import OptimizerFromGroups, ParamGroup, with_scaled_lr
+from paceline.core.params.optimizers import OptimizerFromGroups, ParamGroup, with_scaling
 from paceline.core.params.undo_buffer import UndoBuffer, consecutive_typed_views
 from paceline.core.params.unsharded_step import HyperparamsInStateMixin
+from paceline.protocol.lr_scaling import StepScaling
 from paceline.protocol.partition import ParamSlice
 
 # Schedulers may change these hyper-parameters in every step. The C step supports all their values.
@@ -84,11 +85,11 @@ class ParamChunk:
         self._backup_views_by_undo_buffer: dict[UndoBuffer, list[torch.Tensor]] = {}
         self._scalar_copies_by_undo_buffer: dict[UndoBuffer, list[tuple[memoryview, memoryview]]] = {}
 
-    def set_hyperparameters(self, hyperparameters: Sequence[ParamGroup], lr_scale: float) -> None:
+    def set_hyperparameters(self, hyperparameters: Sequence[ParamGroup], scaling: StepScaling) -> None:
         if isinstance(self._optimizer, HyperparamsInStateMixin):  # the script reads back the rates that it stores
-            self._optimizer.paceline_lr_scale = lr_scale
+            self._optimizer.paceline_scaling = scaling
         else:
-            hyperparameters = with_scaled_lr(hyperparameters, lr_scale)
+            hyperparameters = with_scaling(hyperparameters, scaling)
         for group, group_index in zip(self._optimizer.param_groups, self._param_group_indices, strict=True):
             new = hyperparameters[group_index]
             if self._compiled_step is None or any(group.get(key) != new[key] for key in new.keys() - _SCHEDULED_KEYS):

@@ -18,7 +18,7 @@ from torch import optim
 
 from paceline.core.params import optimizers, step_collectives
 from paceline.core.params.gpu_rngs import preserve_torch_rngs
-from paceline.protocol.lr_scaling import OptimizerFamily
+from paceline.protocol.lr_scaling import OptimizerFamily, StepScaling
 
 _FAMILY_BY_CLASS: dict[type, OptimizerFamily] = {
     optim.SGD: OptimizerFamily.SGD,
@@ -56,7 +56,7 @@ def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
 
 
 def _derives_from_other_torch_optimizer(optimizer_class: type) -> bool:
-    """RMSprop and Adagrad, for example, lose 2 to 4 points with the factor in ``benchmarks.final_model``."""
+    """RMSprop and Adagrad, for example, have lost 2 to 4 points of accuracy with the factor."""
     torch_bases = {base for base in optimizer_class.__mro__ if base.__module__.startswith("torch.optim.")}
     return not torch_bases <= {optim.Optimizer, *_FAMILY_BY_CLASS}
 
@@ -102,7 +102,7 @@ def _run_trial(
             before = torch.stack(weights).detach()
             for weight in weights:
                 weight.grad = gradient.to(device, copy=True)
-            with optimizers.lr_scaled(groups, lr_scale if step else 1):
+            with optimizers.scaled_in_place(groups, StepScaling(lr_scale if step else 1)):
                 optimizers.bind_empty_closure(clone.step)()
     return (before - torch.stack(weights)).detach().cpu(), float(groups[0]["lr"])
 

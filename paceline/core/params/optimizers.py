@@ -23,6 +23,7 @@ from torch.utils import _pytree as pytree
 
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.errors import ConfigError
+from paceline.protocol.lr_scaling import NO_SCALING, StepScaling, scale_settings
 
 ELEMENTWISE_OPTIMIZERS = (
     optim.SGD,
@@ -42,8 +43,8 @@ _PER_PARAMETER_OPTIMIZERS = tuple(getattr(optim, name) for name in ("Adafactor",
 _FUSED_ON_CPU = (optim.SGD, optim.Adam, optim.AdamW, optim.Adagrad)
 # torch 2.13's fused SGD on the CPU does not update bfloat16 and float16 parameters.
 _FUSED_DTYPES = (torch.float32, torch.float64)
-# In the hyper-parameters that a worker sends for a step: the factor of ``--scale-lr``, unless it is 1.
-LR_SCALE_KEY = "paceline.lr_scale"
+# In the hyper-parameters that a worker sends for a step: its ``StepScaling``, unless nothing is scaled.
+SCALING_KEY = "paceline.scaling"
 ParamGroup = dict[str, Any]
 OptimizerFromGroups = Callable[[list[ParamGroup]], optim.Optimizer]
 
@@ -208,21 +209,24 @@ def has_lr(group: ParamGroup) -> bool:
     return group.get("lr") is not None
 
 
-def with_scaled_lr(groups: Sequence[ParamGroup], scale: float) -> list[ParamGroup]:
-    return [group | {"lr": group["lr"] * scale} if scale != 1.0 and has_lr(group) else group for group in groups]
+def with_scaling(groups: Sequence[ParamGroup], scaling: StepScaling) -> list[ParamGroup]:
+    return [group | scale_settings(group, scaling) for group in groups]
 
 
 @contextmanager
-def lr_scaled(groups: Sequence[ParamGroup], scale: float) -> Iterator[None]:
-    """Multiplies the learning rates in place, for a step. If the step changes a rate, it keeps that change."""
-    rates = [(group, group["lr"], group["lr"] * scale) for group in groups if scale != 1.0 and has_lr(group)]
-    for group, _, scaled in rates:
-        group["lr"] = scaled
+def scaled_in_place(groups: Sequence[ParamGroup], scaling: StepScaling) -> Iterator[None]:
+    """Scales the settings for a step. If the step changes one of them, the script's value changes in proportion."""
+    changes = [(group, key, group[key], new) for group in groups for key, new in scale_settings(group, scaling).items()]
+    for group, key, _, scaled in changes:
+        group[key] = scaled
     try:
         yield
     finally:
-        for group, own, scaled in rates:
-            group["lr"] = own if group["lr"] is scaled else group["lr"] / scale
+        for group, key, own, scaled in changes:
+            if group[key] is scaled:
+                group[key] = own
+            elif key != "betas":
+                group[key] = group[key] * (own / scaled if scaled else 1 / scaling.lr)
 
 
 class HyperparameterWatcher:
@@ -230,11 +234,11 @@ class HyperparameterWatcher:
         self.optimizer = optimizer
         self._last_hyperparameters: list[ParamGroup] = []
 
-    def poll_changes(self, lr_scale: float = 1.0) -> list[ParamGroup] | None:
+    def poll_changes(self, scaling: StepScaling = NO_SCALING) -> list[ParamGroup] | None:
         """Returns the hyper-parameters if they have changed since the last call, else None."""
         hyperparameters = get_hyperparameters(self.optimizer)
-        if lr_scale != 1.0:
-            hyperparameters[0][LR_SCALE_KEY] = lr_scale
+        if scaling != NO_SCALING:
+            hyperparameters[0][SCALING_KEY] = scaling
         if hyperparameters == self._last_hyperparameters:
             return None
         self._last_hyperparameters = hyperparameters

@@ -12,11 +12,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+import msgspec
+
 from paceline.core.params.average import FlatVectors, LazyAverage, SlotGradient, merged_dense_ranges, normalize_weights
 from paceline.core.params.dense_chunk import OptimizerStepTarget, ParamChunk
-from paceline.core.params.optimizers import LR_SCALE_KEY, ParamGroup
+from paceline.core.params.optimizers import SCALING_KEY, ParamGroup
 from paceline.core.params.sparse_chunk import SparseChunk
 from paceline.core.params.undo_buffer import CHUNK_BYTES, UndoBuffer, split_into_chunks
+from paceline.protocol.lr_scaling import NO_SCALING, StepScaling
 from paceline.protocol.partition import ParamSlice
 
 
@@ -40,7 +43,7 @@ class ParamShard:
             )
         ]
         self._pending_gradient_average: LazyAverage | None = None
-        self._sent_lr_scale = 1.0  # came with the last hyper-parameters
+        self._sent_scaling = NO_SCALING  # came with the last hyper-parameters
         self._lr_scale = 1.0
         self.numel = sum(param_slice.stop - param_slice.start for param_slice in slices)
 
@@ -117,12 +120,12 @@ class ParamShard:
         if hyperparameters is not None:
             for group, new in zip(self._hyperparameters, hyperparameters, strict=True):
                 group.update(new)
-            self._sent_lr_scale = self._hyperparameters[0].pop(LR_SCALE_KEY, 1.0)
-        lr_scale *= self._sent_lr_scale
+            self._sent_scaling = msgspec.convert(self._hyperparameters[0].pop(SCALING_KEY, ()), StepScaling)
         if hyperparameters is not None or lr_scale != self._lr_scale:
             self._lr_scale = lr_scale
+            scaling = msgspec.structs.replace(self._sent_scaling, lr=lr_scale * self._sent_scaling.lr)
             for chunk in self._chunks:
-                chunk.set_hyperparameters(self._hyperparameters, lr_scale)
+                chunk.set_hyperparameters(self._hyperparameters, scaling)
         progress = undo.start_or_resume_update(step) if undo is not None else 0
         chunk_index = 0
         for chunk in self._chunks:

@@ -26,6 +26,7 @@ from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry
 from paceline.core.params.optimizers import OptimizerFromGroups, OptimizerStateItem, ParamGroup
 from paceline.errors import ConfigError, UnshareableStateError
+from paceline.protocol.lr_scaling import NO_SCALING
 
 _GROUP_PREFIX = "group."
 _USER_VALUE_SUFFIX = "="
@@ -248,7 +249,7 @@ def _subclass_storing_hyperparams(optimizer_class: type) -> type:
 class HyperparamsInStateMixin(optim.Optimizer):
     """Keeps numbers that a step changes in ``param_groups`` as part of the optimizer's state."""
 
-    paceline_lr_scale = 1.0
+    paceline_scaling = NO_SCALING
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         groups = [group for group in self.param_groups if group["params"]]
@@ -259,7 +260,7 @@ class HyperparamsInStateMixin(optim.Optimizer):
         stored_groups = [_pop_stored_hyperparams(self.state, group["params"][0]) for group in groups]
         for group, stored in zip(groups, stored_groups, strict=True):
             _restore_group_hyperparams(group, stored)
-        with step_collectives.mark_step(type(self).__name__), optimizers.lr_scaled(groups, self.paceline_lr_scale):
+        with step_collectives.mark_step(type(self).__name__), optimizers.scaled_in_place(groups, self.paceline_scaling):
             optimizers.bind_empty_closure(super().step)()
         changed = [name for name, value in vars(self).items() if attributes.get(name) is not value]
         changed += [key for state, key in none_items if state.get(key) is not None]

@@ -370,8 +370,8 @@ class WorkerEmbeddingTables(Extension):
             for server_gradients, server_pieces in zip(by_server, pieces, strict=True):
                 server_gradients[group.group_id] = embedding_messages.GroupGradient(stepped, server_pieces)
         sender = optimizer_tables.index, self._worker.rank, self._num_restarts, slot
-        lr_scale = self._worker.dist_optimizers[optimizer_tables.index].lr_scale
-        hyperparameters = optimizers.with_scaled_lr(optimizers.get_hyperparameters(optimizer), lr_scale)
+        scaling = self._worker.dist_optimizers[optimizer_tables.index].scaling
+        hyperparameters = optimizers.with_scaling(optimizers.get_hyperparameters(optimizer), scaling)
         settings = type(optimizer).__name__, optimizers.encode_hyperparameters(hyperparameters)
         commands = [embedding_messages.StoreGradients(*sender, *settings, gradients) for gradients in by_server]
         self._client.send_request_per_server(dict(enumerate(commands)), embedding_messages.Acknowledged)
