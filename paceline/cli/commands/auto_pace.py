@@ -1,8 +1,9 @@
 """Makes the first choice for ``--pace auto`` and ``--codec auto`` on several machines.
 
-With ``--hosts``, the run begins with local steps, and keeps choosing while it trains (``starters/run_tuner.py``). Where
-it cannot, a trial run measures first. That is an ordinary run of the same starter, with local steps, so that its steps
-send nothing. The real run has ordinary options in its config.toml, so a resume and a failover begin with them.
+With ``--hosts``, the run begins with ``sync`` and a codec, and keeps choosing while it trains
+(``starters/run_tuner.py``). Where it cannot, a trial run measures first. That is an ordinary run of the same starter,
+with local steps, so that its steps send nothing. The real run has ordinary options in its config.toml, so a resume
+begins with them.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from paceline.protocol.hosts.pace_choice import (
     PaceChoice,
     Route,
     choose_pace,
+    first_codec,
 )
 from paceline.protocol.hosts.trial_reports import (
     TRIAL_NOTICE_KIND,
@@ -50,8 +52,6 @@ TrialRunner: TypeAlias = Callable[[Job, Callable[[Record], None]], object]
 
 ONE_MACHINE_REASON = "all workers are on one machine"
 _TRIAL_PACE = Local(1000)  # no trial reaches the end of this period
-_FIRST_PACE = Overlap(MIN_PERIOD, 1)  # without a trial. The run can lengthen a period, but not shorten it
-_FIRST_CODEC = "int8"
 _MAX_TRIAL_STEPS = 500  # only a script whose steps cannot be timed gets this far
 _MAX_OUTPUT_CHARS = 1 << 16
 _MAX_ALARM_S = 10**6
@@ -140,19 +140,17 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
 
 
 def _choose_without_trial(job: Job, auto: Collection[str]) -> tuple[Job, str] | None:
-    """Returns None if the run could not correct the choice while it trains, as with servers or without local steps."""
+    """Returns None if the run could not correct the choice while it trains, as with servers."""
     is_alone = {*parse_worker_hosts(job.hosts or "")} <= {*local_names_and_addresses()}
     if is_alone and not (expects_other_hosts(job) or job.advertise):
         return job, ONE_MACHINE_REASON
-    refusal = _find_conflict(job, pace=_FIRST_PACE) if "pace" in auto else ""
-    pace = _FIRST_PACE if "pace" in auto and not refusal else job.pace
-    if not is_alone and (not pace.averages_parameters or job.servers):
+    pace = Sync() if "pace" in auto else job.pace
+    can_choose_later = pace.is_synchronous and not job.servers
+    if not (is_alone or can_choose_later):
         return None
     reason = "the run measures its machines and links while it trains, and keeps choosing"
-    if not pace.averages_parameters:
-        reason = "not measured, since the other machines come later"
-    chosen = replace(job, pace=pace, codec=_FIRST_CODEC if "codec" in auto else job.codec)
-    return chosen, f"{reason}; no local steps: {refusal}" if refusal else reason
+    chosen = replace(job, pace=pace, codec=first_codec(pace) if "codec" in auto else job.codec)
+    return chosen, reason if can_choose_later else "not measured, since the other machines come later"
 
 
 def _find_conflict(job: Job, **options: Any) -> str:

@@ -99,6 +99,11 @@ class PaceChoice:
     speedup: float
 
 
+def first_codec(pace: Pace) -> str:
+    """Returns the codec for links that are not measured yet. An average at every step loses nothing with int4."""
+    return "int4" if pace.averages_gradients else "int8"
+
+
 def choose_pace(
     cluster: ClusterMeasurement, *, pace: Pace | None = None, codec: str | None = None, may_balance: bool = False
 ) -> PaceChoice:

@@ -55,7 +55,7 @@ def test_line_gives_choice_and_reason() -> None:
         ({"auto": "pace"}, "overlap:12:1 --codec none", "660 ms"),
         ({"script": {"can_balance": False}}, "overlap:4:1 --codec int8", "with int8"),
         ({"script_kind": "ddp"}, "overlap:4:1 --codec int8", "with int8"),
-        ({"split_batches": True}, "sync --codec int4", "no local steps: split-batches"),
+        ({"split_batches": True, "script": {"can_balance": False}}, "overlap:4:1 --codec int8", "with int8"),
         ({"error": ConfigError("needs gradients")}, "sync --codec int4 --balance", "no local steps: needs gradients"),
         ({"script": {"has_sparse_gradients": True}}, "sync --codec int4 --balance", "sparse"),
         ({"batches_per_step": 8}, "sync --codec none", "--batches-per-step"),
@@ -155,10 +155,10 @@ def test_exported_job_spells_out_short_flag(capsys: pytest.CaptureFixture[str]) 
 @pytest.mark.parametrize(
     ("options", "auto", "choice"),
     [
-        ({"hosts": "localhost", "port": 29500}, "pace codec", "overlap:4:1 --codec int8: the run measures"),
-        ({"hosts": "localhost", "port": 29500, "codec": "bf16"}, "pace", "overlap:4:1 --codec bf16: the run measures"),
-        ({"hosts": "localhost", "port": 29500, "split_batches": True}, "pace codec", "sync --codec int8: not measured"),
-        ({"hosts": "localhost,b", "workers": 2}, "pace codec", "overlap:4:1 --codec int8: the run measures"),
+        ({"hosts": "localhost", "port": 29500}, "pace codec", "sync --codec int4: the run measures"),
+        ({"hosts": "localhost", "port": 29500, "codec": "bf16"}, "pace", "sync --codec bf16: the run measures"),
+        ({"hosts": "localhost", "port": 29500, "pace": "async"}, "codec", "async --codec int8: not measured"),
+        ({"hosts": "localhost,b", "workers": 2}, "pace codec", "sync --codec int4: the run measures"),
         ({"hosts": "localhost"}, "pace codec", "sync --codec none: all workers are on one machine"),
         (
             {"hosts": "localhost,b", "workers": 2, "pace": "overlap:8"},
