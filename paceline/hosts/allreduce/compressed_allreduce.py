@@ -18,6 +18,7 @@ from paceline.hosts.allreduce.compressed_updates import can_compress
 from paceline.hosts.allreduce.dense_buffers import DenseReduceBuffers
 from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.hosts.codecs.codec import Codec, ErrorFeedback
+from paceline.hosts.codecs.used_blocks import UsedBlocks
 from paceline.network.tensor_bytes import as_bytes
 
 
@@ -65,6 +66,8 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         self._decode_buffer_by_peer = {
             peer: torch.zeros(max_size, dtype=torch.float32, device="cpu") for peer in self._other_reducer_ranks
         }
+        # (sender, gradient chunk) -> its latest gradient, if that is packed and so not in ``_received_gradients``
+        self._packed_gradients: dict[tuple[int, int], tuple[UsedBlocks, torch.Tensor] | None] = {}
         self._scratch = torch.zeros(max(sizes.values(), default=0), dtype=torch.float32, device="cpu")
 
     def gradient_payload(self, sub_bucket: int, reducer: int, step: int) -> memoryview:
@@ -76,8 +79,8 @@ class CompressedReduceBuffers(DenseReduceBuffers):
             self._undelivered_step_by_shard.clear()
         self._undelivered_step_by_shard[sub_bucket, reducer] = step
         gradient = self.shard_view(self._local_gradients, sub_bucket, reducer)
-        feedback.encode(gradient.float(), step, self._scratch[: len(gradient)])
-        return as_bytes(feedback.encoded_gradient)
+        packed = feedback.encode_used(gradient.float(), step, self._scratch[: len(gradient)])
+        return as_bytes(feedback.encoded_gradient if packed is None else packed)
 
     def average_payload(self, sub_bucket: int, step: int) -> memoryview:
         feedback = self._error_feedback_by_shard.get((sub_bucket, self._rank))
@@ -85,23 +88,36 @@ class CompressedReduceBuffers(DenseReduceBuffers):
             return super().average_payload(sub_bucket, step)
         average = self.owned_average_shard(sub_bucket)
         decoded = average.float()
-        feedback.encode(decoded, step, decoded)
+        packed = feedback.encode_used(decoded, step, decoded)
         if decoded is not average:
             average.copy_(decoded)
-        return as_bytes(feedback.encoded_gradient)
+        return as_bytes(feedback.encoded_gradient if packed is None else packed)
 
-    def decode_received_average(self, sender: int, sub_bucket: int) -> None:
-        if sub_bucket in self._compressed_sub_buckets:
-            self._codec.decode_as(
-                self._received_averages[sender, sub_bucket], self.shard_view(self.averages, sub_bucket, sender)
-            )
+    def on_gradient_received(self, sender: int, sub_bucket: int, step: int) -> None:
+        if sub_bucket not in self._compressed_sub_buckets:
+            super().on_gradient_received(sender, sub_bucket, step)
+            return
+        numel = len(self.owned_average_shard(sub_bucket))
+        self._packed_gradients[sender, sub_bucket] = self._take_packed(sender, numel, self._codec.encoded_size_bytes)
+
+    def on_average_received(self, sender: int, sub_bucket: int) -> None:
+        average = self.shard_view(self.averages, sub_bucket, sender)
+        if sub_bucket not in self._compressed_sub_buckets:
+            super().on_average_received(sender, sub_bucket)
+        elif packed := self._take_packed(sender, len(average), self._codec.encoded_size_bytes):
+            self._codec.decode_used(*packed, average)
+        else:
+            self._codec.decode_as(self._received_averages[sender, sub_bucket], average)
 
     def gradients_to_average(self, sub_bucket: int, step: int) -> list[torch.Tensor]:
         gradients = super().gradients_to_average(sub_bucket, step)
         for index, member in enumerate(self._reducer_ranks):
             if sub_bucket in self._compressed_sub_buckets and member != self._rank:
                 decoded = self._decode_buffer_by_peer[member][: len(self.owned_average_shard(sub_bucket))]
-                self._codec.decode(gradients[index], decoded)
+                if packed := self._packed_gradients.get((member, sub_bucket)):
+                    self._codec.decode_used(*packed, decoded)
+                else:
+                    self._codec.decode(gradients[index], decoded)
                 gradients[index] = decoded
         return gradients
 

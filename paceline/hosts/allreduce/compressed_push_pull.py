@@ -4,7 +4,8 @@
     latest parameters - the worker's --encode--> the worker adds the difference
 
 Each difference corrects the encoding error of the last one, so the worker's parameters stay close to the latest ones.
-At the end of an epoch and at barriers, exact parameters are sent. Only float32 is compressed.
+At the end of an epoch and at barriers, exact parameters are sent. Only float32 is compressed. A gradient's blocks of
+zeros are left out; the parameters change in all blocks, through momentum and weight decay.
 """
 
 from __future__ import annotations
@@ -17,18 +18,16 @@ from paceline.core.params.average import FlatVectors
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.hosts.codecs.codec import Codec, ErrorFeedback
+from paceline.hosts.codecs.used_blocks import UsedBlocks, header_size_bytes
 from paceline.network.tensor_inbox import TensorInbox
 
 NamedPayload = tuple[str, torch.Tensor]  # a compressed tensor to send: its name, and its bytes
 
 
 class _BucketCompressor:
-    """One end of a link that carries compressed gradients and parameters. ``recv_prefix``: name prefix of received
-    tensors."""
+    """One end of a link that carries compressed gradients and parameters."""
 
-    def __init__(
-        self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, recv_prefix: str
-    ) -> None:
+    def __init__(self, codec: Codec, buckets: Sequence[Bucket], name: str) -> None:
         self._codec = codec
         self._tensor_name_prefix = name
         self._buckets = [bucket for bucket in buckets if vector_dtype(bucket.vector_name) == torch.float32]
@@ -36,12 +35,10 @@ class _BucketCompressor:
         self._decode_buffer = torch.zeros(
             max((bucket.stop - bucket.start for bucket in self._buckets), default=0), dtype=torch.float32, device="cpu"
         )
-        self._recv_buffers = self._allocate_encoded_buffers()
-        for index, buffer in enumerate(self._recv_buffers):
-            inbox.register_destination(f"{recv_prefix}/{name}/{index}", buffer)
 
-    def _allocate_encoded_buffers(self) -> list[torch.Tensor]:
-        sizes = [self._codec.encoded_size_bytes(bucket.stop - bucket.start) for bucket in self._buckets]
+    def _allocate_encoded_buffers(self, header_bytes: Callable[[int], int] = lambda numel: 0) -> list[torch.Tensor]:
+        numels = [bucket.stop - bucket.start for bucket in self._buckets]
+        sizes = [header_bytes(numel) + self._codec.encoded_size_bytes(numel) for numel in numels]
         return [torch.zeros(size, dtype=torch.uint8, device="cpu") for size in sizes]
 
     def _iter_bucket_views(self, vectors: FlatVectors) -> Iterator[tuple[int, torch.Tensor]]:
@@ -50,13 +47,13 @@ class _BucketCompressor:
 
 
 class WorkerCompressor(_BucketCompressor):
-    """Compresses a worker's gradients, and decodes its new parameters. ``flush()`` waits until data has arrived."""
+    """Compresses a worker's gradients, and decodes its new parameters."""
 
-    def __init__(
-        self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, flush: Callable[[], None]
-    ) -> None:
-        super().__init__(codec, buckets, name, inbox, "difference")
-        self._wait_until_delivered = flush
+    def __init__(self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox) -> None:
+        super().__init__(codec, buckets, name)
+        self._recv_buffers = self._allocate_encoded_buffers()
+        for index, buffer in enumerate(self._recv_buffers):
+            inbox.register_destination(f"difference/{name}/{index}", buffer)
         self._step = 1
         self._residual_scale = 1.0
         self._error_feedback_by_bucket = [ErrorFeedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
@@ -70,11 +67,10 @@ class WorkerCompressor(_BucketCompressor):
                 for requested in buckets
             ):
                 continue
-            if feedback.encoded_step == self._step:
-                # Wait for the earlier gradient to arrive before overwriting its buffer.
-                self._wait_until_delivered()
-            feedback.encode(gradient, self._step, self._decode_buffer[: len(gradient)])
-            yield f"coded/{self._tensor_name_prefix}/{index}", feedback.encoded_gradient
+            payload = feedback.encode_used(gradient, self._step, self._decode_buffer[: len(gradient)])
+            if payload is None:
+                payload = UsedBlocks.all(len(gradient)).pack(feedback.encoded_gradient)
+            yield f"coded/{self._tensor_name_prefix}/{index}", payload
 
     def scale_residual(self, scale: float) -> None:
         """Keeps only ``scale`` times this step's encoding error."""
@@ -98,7 +94,10 @@ class CoordinatorCompressor(_BucketCompressor):
     """Decodes a worker's gradients. Compresses the difference between the latest parameters and the worker's."""
 
     def __init__(self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox) -> None:
-        super().__init__(codec, buckets, name, inbox, "coded")
+        super().__init__(codec, buckets, name)
+        self._recv_buffers = self._allocate_encoded_buffers(header_size_bytes)
+        for index, buffer in enumerate(self._recv_buffers):
+            inbox.register_buffer(f"coded/{name}/{index}", buffer)
         self._send_buffers = self._allocate_encoded_buffers()
         self._residual_scratch = torch.zeros_like(self._decode_buffer)
         # The negated parameters of the worker: adding them to the latest parameters gives the difference to send.
@@ -109,7 +108,7 @@ class CoordinatorCompressor(_BucketCompressor):
 
     def decode_gradients(self, vectors: FlatVectors) -> None:
         for index, gradient in self._iter_bucket_views(vectors):
-            self._codec.decode(self._recv_buffers[index], gradient)
+            self._codec.decode_used(*UsedBlocks.unpack(self._recv_buffers[index], len(gradient)), gradient)
 
     def record_worker_params(self, latest: FlatVectors) -> None:
         """Records that the worker has exactly these parameters."""

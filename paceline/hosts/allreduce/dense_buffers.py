@@ -3,12 +3,13 @@
 
     gradients of this host --> the reducer that averages the shard --> averages on all hosts
 
-Data is sent without copying, unless a codec compresses it (compressed_allreduce.py).
+Data is sent without copying, unless a codec compresses it (compressed_allreduce.py). A shard with many blocks of zeros
+is *packed* (``codecs/used_blocks.py``). The receiver sees that from its payload, which is shorter than the buffer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -16,8 +17,10 @@ import torch
 from paceline.core.params.average import ACCUMULATION_DTYPES, FlatVectors, write_weighted_sum
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.gradient_buckets import Bucket
+from paceline.hosts.codecs.used_blocks import UsedBlocks
 from paceline.network.tensor_bytes import as_bytes
 from paceline.protocol.hosts import reduce_scatter
+from paceline.protocol.hosts.link_session import InvalidMessageError
 
 MAX_SHARD_BYTES = 3 * 2**19  # maximum size of the gradient shard that one worker averages at a time
 
@@ -71,6 +74,7 @@ class DenseReduceBuffers:
             for peer in (() if use_all_gather else self._other_reducer_ranks)
             for sub_bucket in range(len(self.sub_buckets))
         }
+        self._packed_payload_by_sender: dict[int, torch.Tensor] = {}  # the latest one
 
     def bind_gradients(self, local_gradients: FlatVectors) -> None:
         self._local_gradients = local_gradients
@@ -94,23 +98,58 @@ class DenseReduceBuffers:
 
     def gradient_payload(self, sub_bucket: int, reducer: int, step: int) -> memoryview:
         """Returns this host's gradient for the values that worker ``reducer`` averages."""
-        return as_bytes(self.shard_view(self._local_gradients, sub_bucket, reducer))
+        return self._pack(self.shard_view(self._local_gradients, sub_bucket, reducer))
 
     def average_payload(self, sub_bucket: int, step: int) -> memoryview:
         """Returns the average that this worker has computed for gradient chunk ``sub_bucket``, as bytes to send."""
-        return as_bytes(self.owned_average_shard(sub_bucket))
+        return self._pack(self.owned_average_shard(sub_bucket))
 
-    def gradient_recv_buffer(self, sender: int, sub_bucket: int, step: int) -> memoryview | None:
+    def _pack(self, values: torch.Tensor) -> memoryview:
+        blocks = None if self._use_all_gather else UsedBlocks.find(values)
+        return as_bytes(values if blocks is None else blocks.pack(blocks.gather(values)))
+
+    def gradient_recv_buffer(self, sender: int, sub_bucket: int, step: int, size_bytes: int) -> memoryview | None:
         """Returns the memory for another host's gradients, or None if the message is invalid."""
         buffer = self._received_gradients.get((sender, sub_bucket, self._buffer_parity(step)))
-        return None if buffer is None else as_bytes(buffer)
+        return self._recv_buffer(sender, buffer, size_bytes)
 
-    def average_recv_buffer(self, sender: int, sub_bucket: int) -> memoryview | None:
-        buffer = self._received_averages.get((sender, sub_bucket))
-        return None if buffer is None else as_bytes(buffer)
+    def average_recv_buffer(self, sender: int, sub_bucket: int, size_bytes: int) -> memoryview | None:
+        return self._recv_buffer(sender, self._received_averages.get((sender, sub_bucket)), size_bytes)
 
-    def decode_received_average(self, sender: int, sub_bucket: int) -> None:
-        """Called when another host's average of a gradient chunk has arrived. A compressing subclass decodes it."""
+    def _recv_buffer(self, sender: int, buffer: torch.Tensor | None, size_bytes: int) -> memoryview | None:
+        self._packed_payload_by_sender.pop(sender, None)
+        if buffer is None or size_bytes > buffer.nbytes:
+            return None
+        if size_bytes < buffer.nbytes:
+            buffer = self._packed_payload_by_sender[sender] = torch.empty(size_bytes, dtype=torch.uint8, device="cpu")
+        return as_bytes(buffer)
+
+    def on_gradient_received(self, sender: int, sub_bucket: int, step: int) -> None:
+        """Called when another host's gradients for a chunk have arrived. Raises InvalidMessageError."""
+        if sender in self._packed_payload_by_sender:
+            self._unpack(sender, self._received_gradients[sender, sub_bucket, self._buffer_parity(step)])
+
+    def on_average_received(self, sender: int, sub_bucket: int) -> None:
+        """Called when another host's average of a chunk has arrived. Raises InvalidMessageError."""
+        if sender in self._packed_payload_by_sender:
+            self._unpack(sender, self._received_averages[sender, sub_bucket])
+
+    def _unpack(self, sender: int, values: torch.Tensor) -> None:
+        if packed := self._take_packed(sender, len(values), lambda numel: numel * values.itemsize):
+            blocks, data = packed
+            used = data.view(values.dtype) if blocks.numel else values[:0]
+            blocks.scatter(used, values.zero_())
+
+    def _take_packed(
+        self, sender: int, numel: int, size_bytes: Callable[[int], int]
+    ) -> tuple[UsedBlocks, torch.Tensor] | None:
+        """Returns the blocks and the data of the sender's latest payload; None if that is not packed."""
+        if (payload := self._packed_payload_by_sender.pop(sender, None)) is None:
+            return None
+        blocks, data = UsedBlocks.unpack(payload, numel)
+        if len(data) != size_bytes(blocks.numel):
+            raise InvalidMessageError(f"worker {sender} sent {len(data)} bytes for {blocks.numel} values")
+        return blocks, data
 
     def gradients_to_average(self, sub_bucket: int, step: int) -> list[torch.Tensor]:
         """Returns all hosts' gradients for the values that this worker averages."""

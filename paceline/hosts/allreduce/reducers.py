@@ -318,15 +318,14 @@ class InterHostAllReduce:
 
     def get_buffer(self, sender: int, message: Any, size_bytes: int) -> memoryview | None:
         """Returns the memory for a message's payload, or None if the message is invalid."""
-        buffer = None
         match message:
             case reduce_scatter.SparseRowsFragment(sub_bucket=sub_bucket) if sub_bucket in self._sparse_gathers:
                 return self._sparse_gathers[sub_bucket].get_buffer(sender, message, size_bytes)
             case reduce_scatter.GradientShard(sub_bucket=sub_bucket, step=step):
-                buffer = self._dense_buffers.gradient_recv_buffer(sender, sub_bucket, step)
+                return self._dense_buffers.gradient_recv_buffer(sender, sub_bucket, step, size_bytes)
             case reduce_scatter.AveragedShard(sub_bucket=sub_bucket):
-                buffer = self._dense_buffers.average_recv_buffer(sender, sub_bucket)
-        return buffer if buffer is not None and len(buffer) == size_bytes else None
+                return self._dense_buffers.average_recv_buffer(sender, sub_bucket, size_bytes)
+        return None
 
     def on_message(self, sender: int, message: Any, size_bytes: int) -> None:
         """Handles a message from another host or from this worker.
@@ -346,9 +345,11 @@ class InterHostAllReduce:
                 f"worker {sender} sent a {type(message).__name__} of sub-bucket {message.sub_bucket} without values"
             )
         if isinstance(message, reduce_scatter.AveragedShard):
-            self._dense_buffers.decode_received_average(sender, message.sub_bucket)
+            self._dense_buffers.on_average_received(sender, message.sub_bucket)
             self._count_early_average(message.step, sender, message.sub_bucket)
             return  # wakes no thread: threads wait only for the message that all averages were sent
+        if isinstance(message, reduce_scatter.GradientShard) and not is_local:
+            self._dense_buffers.on_gradient_received(sender, message.sub_bucket, message.step)
         with self._result_ready_condition:
             match message:
                 case reduce_scatter.SparseRowsFragment(step=step, sub_bucket=sub_bucket):

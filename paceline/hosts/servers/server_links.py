@@ -176,7 +176,6 @@ class ShardedPushPull:
         self._initial_params = memory.params
         for server in self._param_range_by_server:
             inbox = self._links.inbox_by_server[server]
-            flush = self._links.links_by_server[server].flush
             for vector in layout.dense_vector_sizes:
                 inbox.register_destination(f"parameters/{self._optimizer_index}/{vector}", memory.params[vector])
             if codec is not None:
@@ -186,7 +185,6 @@ class ShardedPushPull:
                         param_range.intersect_buckets(make_buckets(layout)),
                         f"{self._optimizer_index}/{shard}",
                         inbox,
-                        flush,
                     )
                     self._links.apply_delta_callbacks[server, self._optimizer_index, shard] = partial(
                         compressor.apply_parameter_deltas, memory.params

@@ -116,3 +116,38 @@ def test_two_hosts_send_one_16_bit_gradient_each_way(
 ) -> None:
     for _, *directions in train(monkeypatch, calls_sum=False, hosts=("", "", "b", "b"), dtype=dtype, codec=codec):
         assert all(0.8 * STEPS * compression < size < STEPS * compression + MESSAGES for size in directions)
+
+
+@pytest.mark.parametrize(
+    ("codec", "hosts", "dtype"),
+    [
+        ("none", ("", "b"), torch.float32),
+        ("int4", ("", "b"), torch.float32),
+        ("int4", ("a", "b"), torch.float32),  # a star
+        pytest.param("none", ("", "b", "b", "c"), torch.float32, marks=pytest.mark.long),
+        pytest.param("int8", ("", "b", "c"), torch.bfloat16, marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_only_used_rows_of_dense_embedding_travel(
+    codec: str, hosts: Sequence[str], dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each step adds 1 to one row for each worker, which no codec rounds."""
+    traffic = LinkTraffic(monkeypatch)
+    num_rows, width = 4096, 100
+    rows = torch.arange(12 * len(hosts)) % 30 * 131
+
+    def body(run: Any) -> list[float]:
+        table = nn.Embedding.from_pretrained(torch.zeros(num_rows, width, dtype=dtype), freeze=False)
+        table, optimizer, loader = run.wrap(table, optim.SGD(table.parameters(), lr=len(hosts)), DataLoader(rows))
+        for batch in loader:
+            optimizer.zero_grad()
+            (-table(batch).sum()).backward()
+            optimizer.step()
+        return table.weight.float().mean(1).tolist()
+
+    first, *others = run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts, codec=codec)
+    assert all(other == first for other in others)
+    assert first == pytest.approx(rows.bincount(minlength=num_rows).tolist(), rel=0.02)
+    sent_bytes, _ = traffic.count_bytes([*hosts, ""])["b"]
+    assert sent_bytes < 0.1 * num_rows * width * dtype.itemsize

@@ -14,6 +14,7 @@ from paceline.hosts.codecs import integers
 from paceline.hosts.codecs.codec import Codec, ErrorFeedback
 from paceline.hosts.codecs.codec_registry import make_codec
 from paceline.hosts.codecs.integers import BLOCK_SIZE, INT2_LARGE_LEVEL, INT2_SMALL_LEVEL
+from paceline.hosts.codecs.used_blocks import UsedBlocks
 
 NAMES = [name for name in CODECS if name != "none"]
 # How much of a value is left out, at most, in parts of the largest of its block.
@@ -140,3 +141,33 @@ def test_decoded_plus_residual_equals_input(name: str, count: int, seed: int, fa
             decoded_sum, input_sum = decoded_sum + decoded, input_sum + values
     size = input_sum.abs().max().item() + decoded_sum.abs().max().item()
     assert torch.allclose(decoded_sum + feedback.residual, input_sum, rtol=0, atol=1e-6 * size * len(fates))
+
+
+# --- blocks of zeros ---
+
+
+def used_rows_gradient(seed: int, fraction: float) -> torch.Tensor:
+    """The rows are not aligned with the blocks, and the last block is short."""
+    is_used = torch.rand(41, 1, generator=torch.Generator().manual_seed(seed)) < fraction
+    return torch.where(is_used, gradient(4100, seed).view(41, 100), 0.0).flatten()
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_unused_rows_stay_zeros_and_keep_their_residual(name: str) -> None:
+    codec = codec_of(name)
+    feedback = ErrorFeedback(codec, 4100)
+    lost = torch.zeros(4100)
+    for step, fraction in enumerate((0.2, 1.0, 0.0, 0.2, 0.2), 1):
+        values = used_rows_gradient(step, fraction)
+        feedback.encode_used(used_rows_gradient(99, 0.3), step, torch.zeros(4100))  # not the final gradient
+        decoded = torch.zeros(4100)
+        packed = feedback.encode_used(values, step, decoded)
+        feedback.commit_residual(step)
+        lost += values - decoded
+        assert (packed is None) == (fraction == 1)
+        if packed is not None:
+            received = torch.ones(4100)
+            codec.decode_used(*UsedBlocks.unpack(packed, 4100), received)
+            assert torch.equal(received, decoded)
+            assert len(packed) < (0.02 + 3 * fraction) * codec.encoded_size_bytes(4100)
+    assert torch.allclose(feedback.residual, lost, rtol=0, atol=1e-9)
