@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal, TypeVar, get_args
+from typing import Annotated, Literal, TypeVar, get_args
 
 import msgspec
 
@@ -196,6 +196,15 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     network: float = 0.0
 
 
+class GradientTraffic(msgspec.Struct, frozen=True):
+    """What a worker sends in a step of ``sync``. ``dense_bytes``: in float32, without the blocks of zeros.
+    ``early_fraction``: the part of the step's backward passes during which buckets are sent."""
+
+    dense_bytes: Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
+    sparse_bytes: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
+    early_fraction: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
+
+
 class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
     """Event for the progress display, several times a second; not written to a file."""
 
@@ -207,6 +216,9 @@ class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
     # By machine, its seconds for a step with the smallest batch and with the script's. Empty if batches must be equal.
     step_ranges_s: dict[str, tuple[float, float]] = {}
     is_balance_requested: bool = False  # True once ``--pace auto`` has turned ``--balance`` on
+    batch_split: int = 0  # what the workers have decided (``protocol/batch_split.py``)
+    gradient: GradientTraffic | None = None  # None unless ``--auto`` has measured a step of ``sync``
+    other_arithmetic_hosts: tuple[str, ...] = ()  # the machines that compute other bits than the first
 
 
 FILES_NOTICE_KIND = "files"  # the script's files are copied to another machine

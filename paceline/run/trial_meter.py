@@ -88,6 +88,7 @@ class TrialMeter(Extension):
         half_precision_bytes = 0
         other_bytes = 0
         for parameter in self._worker.dist_optimizers[index].parameters:
+            self._report.is_on_cpu &= parameter.is_cpu
             if (gradient := parameter.grad) is not None and gradient.is_sparse:
                 self._report.has_sparse_gradients = True
                 other_bytes += min(gradient._values().nbytes, parameter.nbytes)

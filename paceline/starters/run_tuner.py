@@ -5,59 +5,108 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections import deque
-from collections.abc import Callable
 from dataclasses import replace
-from statistics import median_low
-from typing import TypeAlias
 
-from paceline.config import Job
-from paceline.events import Epoch, Metric, Record, WorkerStatuses, Wrapped
-from paceline.paces import Sync
+from paceline.config import NEVER, Job
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.errors import ConfigError, Interrupted, PacelineError, UsageError
+from paceline.events import Epoch, GradientTraffic, Metric, Record, WorkerStatuses, Wrapped, is_after_epoch
+from paceline.paces import Pace, Sync
 from paceline.protocol import messages
-from paceline.protocol.hosts.run_tuning import RunMeasurement, Tuning, TuningLimits, is_sync_cheap
-from paceline.protocol.hosts.tuning_policy import RELAX_S, TuningPolicy, repays_restart
+from paceline.protocol.batch_split import BatchSplit, current_batch_split
+from paceline.protocol.hosts.pace_choice import first_codec
+from paceline.protocol.hosts.run_tuning import (
+    LOCAL_PACE,
+    RunMeasurement,
+    Tuning,
+    TuningChange,
+    TuningLimits,
+    with_whole_batches,
+)
+from paceline.protocol.hosts.tuning_policy import TuningPolicy
 from paceline.protocol.run_progress import RunProgress
 from paceline.starters.launcher_client import LauncherClient
 
 _INTERVAL_S = 1.0
-_NUM_SIZE_SAMPLES = 9
-_SYNC_REASON = "auto  these links are fast enough for sync, which learns more from each sample"
+_ASSUMED_REMAINING_STEPS = 500  # if the run's length is unknown
 
-# Makes the run save a checkpoint, and continue with the changed job. Does nothing if the run is ending.
-RestartWith: TypeAlias = Callable[[Callable[[Job], Job], LauncherClient], None]
+
+def with_auto_pace(job: Job, pace: Pace) -> Job:
+    """Raises UsageError if the job's options rule the pace out."""
+    return replace(job, pace=pace, codec=first_codec(pace) if "codec" in job.auto_options else job.codec)
+
+
+def with_saved_pace(job: Job, resume: LoadedCheckpoint | None) -> Job:
+    """Returns the job with the pace that ``--auto`` had reached, which a new coordinator knows only from there."""
+    saved = "" if resume is None else resume.json_documents["state"]["pace"]
+    pace = next((each for each in (Sync(), LOCAL_PACE) if str(each) == saved), job.pace)
+    return with_auto_pace(job, pace) if pace != job.pace and _may_change_pace(job) else job
+
+
+def _may_change_pace(job: Job) -> bool:
+    has_choice = "pace" in job.auto_options and job.pace in (Sync(), LOCAL_PACE) and job.step_times is None
+    if not has_choice or job.checkpoint_every == NEVER or job.servers or job.stages > 1:
+        return False
+    try:
+        with_auto_pace(job, LOCAL_PACE)
+    except UsageError:
+        return False
+    return True
 
 
 class RunTuner:
-    """``min_workers``: no machine waits if fewer would be left. ``restart_with``: None if the run cannot restart."""
+    """Follows a run through its restarts. Call ``begin`` before each start."""
 
-    def __init__(self, job: Job, min_workers: int, restart_with: RestartWith | None) -> None:
+    def __init__(self, job: Job) -> None:
+        self._policy = TuningPolicy(TuningLimits(pace=job.pace, codec=job.codec))
+        self._pace_change: TuningChange | None = None  # from the request to stop until the next start
+        self._has_refused_local_steps = False
+        self._gradient: GradientTraffic | None = None  # local steps do not measure it
+        self._progress_lock = threading.Lock()
+        self.begin(job, 1)
+
+    def begin(self, job: Job, min_workers: int) -> None:
+        """``min_workers``: no machine waits if fewer would be left."""
         self._job = job
-        self._restart_with = restart_with
         chooses_pace = "pace" in job.auto_options
-        has_periods = job.pace.averages_parameters
         has_fixed_hosts = job.is_ddp_script or job.server_hosts > 1 or job.servers_apart
         limits = TuningLimits(
             pace=job.pace,
-            may_double=chooses_pace and has_periods,
-            may_change_codec="codec" in job.auto_options and has_periods and not job.servers,
+            codec=job.codec,
+            may_double=chooses_pace and job.pace.averages_parameters,
+            may_change_codec="codec" in job.auto_options and not job.servers,
+            may_change_pace=_may_change_pace(job) and not self._has_refused_local_steps,
+            may_move_back=job.open and (job.min_hosts or 1) == 1,
             min_workers=min_workers if chooses_pace and not has_fixed_hosts else math.inf,
         )
-        self._policy = TuningPolicy(limits, job.codec)
+        self._policy.restart(limits, Tuning(0, job.codec))
+        self._first_tuning = None if self._pace_change is None else self._pace_change.tuning
+        self._pace_change = None
         self._is_enabled = bool(job.auto_options) and job.pace.is_synchronous and job.stages == 1
         self.wait_reason_by_name = dict[str, str]()
         self._statuses: WorkerStatuses | None = None
         self.latest_run = RunMeasurement(machines=(), size_bytes=0)
         self._parameter_bytes = 0
-        self._gradient_sizes_bytes = deque[int](maxlen=_NUM_SIZE_SAMPLES)
-        self._num_machines = 1
         self._next_update_s = 0.0
-        self._may_choose_sync = chooses_pace and has_periods and job.step_times is None  # no trial has ruled it out
-        self._sync_choice_time_s = math.inf
         self._progress = RunProgress(job)
-        self._progress_lock = threading.Lock()
-        self._creation_time_s = time.monotonic()
+        self._begin_time_s = time.monotonic()
         self._first_step_time_s = math.inf
+        self._step_s = 0.0  # of the latest step, with its waits
+
+    def choose_next_pace(self, error: PacelineError) -> tuple[Pace, str] | None:
+        """Returns the pace with which the run continues after this end, and a notice. Returns None if the run ends."""
+        if self._pace_change is not None and isinstance(error, Interrupted) and not error.stopped_by:
+            assert self._pace_change.pace is not None
+            return self._pace_change.pace, ""
+        is_refusal = isinstance(error, ConfigError | UsageError) and error.refused_flag == f"--pace {LOCAL_PACE}"
+        if is_refusal and self.limits.may_change_pace:
+            self._has_refused_local_steps = True
+            return Sync(), f"auto  averages at every step again: {error.what}"
+        return None
+
+    @property
+    def is_restarting(self) -> bool:
+        return self._pace_change is not None
 
     @property
     def limits(self) -> TuningLimits:
@@ -83,9 +132,6 @@ class RunTuner:
                 # Two optimizers may double at different averages, and a replay needs periods that end together.
                 self._policy.limits = replace(self._policy.limits, may_double=False)
             self._parameter_bytes = max(self._parameter_bytes, 4 * record.parameters)
-        elif isinstance(record, Metric) and record.bytes_sent and self._num_machines > 1:
-            # Gradients may be sparse. On each route, all but one machine send and receive them once.
-            self._gradient_sizes_bytes.append(record.bytes_sent // (2 * (self._num_machines - 1)))
 
     def _add_progress(self, record: Record) -> None:
         with self._progress_lock:
@@ -94,67 +140,71 @@ class RunTuner:
             elif isinstance(record, Metric):
                 self._progress.add_metric(record)
                 self._first_step_time_s = min(self._first_step_time_s, time.monotonic())
+                if not is_after_epoch(record):
+                    period = self._job.pace.local_steps << self.tuning.doublings
+                    self._step_s = (record.computing_s + record.waiting_s + record.exchanging_s) / period
 
     def poll(self, launcher: LauncherClient) -> None:
         now_s = time.monotonic()
-        if not self._is_enabled or self._statuses is None or now_s < self._next_update_s:
+        if not self._is_enabled or self._statuses is None or now_s < self._next_update_s or self.is_restarting:
             return
         statuses, self._statuses = self._statuses, None
         self._next_update_s = now_s + _INTERVAL_S
+        if self._first_tuning is not None and self._parameter_bytes:
+            self.return_to(self._first_tuning, launcher)
+            self._first_tuning = None
         for name in self.wait_reason_by_name.keys() - {machine.name for machine in statuses.machines}:
             del self.wait_reason_by_name[name]
             self._policy.forget(name)
-        machines = [machine for machine in statuses.machines if machine.state not in ("lost", "paused")]
-        if not machines or any(worker.state == "done" for worker in statuses.workers):
+        run = self._measure(statuses, now_s)
+        if not run.machines or any(worker.state == "done" for worker in statuses.workers):
             return
-        self._num_machines = sum(machine.samples_per_s > 0 for machine in machines)
-        may_wait = not statuses.has_embedding_servers
-        run = RunMeasurement(
-            machines=machines,
-            size_bytes=self._size_bytes,
-            has_hub=bool(statuses.hub),
-            may_wait=may_wait,
-            step_ranges_s=statuses.step_ranges_s,
-            is_balanced=self._job.balance or statuses.is_balance_requested,
-        )
         self.latest_run = run
-        self._choose_sync_if_better(run, launcher, now_s)
         before = self._policy.tuning
-        if (change := self._policy.update(run, now_s)) is not None:
-            self.wait_reason_by_name |= change.wait_reasons
-            starts_balancing = change.kind == "balance"
-            if starts_balancing or change.tuning != before:
-                launcher.enqueue(messages.Retune(*change.tuning, starts_balancing))
-            launcher.notify_user(f"auto  {change.reason}", "adapt")
-
-    @property
-    def _size_bytes(self) -> int:
-        if self._job.pace.averages_parameters:
-            return self._parameter_bytes
-        sizes_bytes = self._gradient_sizes_bytes.copy()
-        return median_low(sizes_bytes) if len(sizes_bytes) == _NUM_SIZE_SAMPLES else 0
-
-    def _choose_sync_if_better(self, run: RunMeasurement, launcher: LauncherClient, now_s: float) -> None:
-        is_cheap = self._may_choose_sync and is_sync_cheap(run)
-        self._sync_choice_time_s = min(self._sync_choice_time_s, now_s + RELAX_S) if is_cheap else math.inf
-        if not is_cheap or not self._repays_restart(now_s) or now_s < self._sync_choice_time_s:
+        if (change := self._policy.update(run, now_s)) is None:
             return
-        self._may_choose_sync = False
-        codec = "none" if "codec" in self._job.auto_options else self._job.codec
-        flags = f"--pace sync --codec {codec}"
-        if self._restart_with is None:
-            launcher.notify_user(f"{_SYNC_REASON}. To change to it: paceline stop; paceline resume {flags}", "adapt")
-        else:
-            text = f"{_SYNC_REASON}, so the script starts again from a checkpoint. To begin that way, add {flags}"
-            launcher.try_request(messages.UserNotice(text, "adapt"))  # at once, since the launcher ends next
-            self._restart_with(lambda job: replace(job, pace=Sync(), codec=codec), launcher)
+        if change.pace is not None:
+            self._request_restart(change, launcher)
+            return
+        self.wait_reason_by_name |= change.wait_reasons
+        starts_balancing = change.kind == "balance"
+        if starts_balancing or change.tuning != before:
+            launcher.enqueue(messages.Retune(*change.tuning, starts_balancing))
+        launcher.notify_user(f"auto  {change.reason}", "adapt")
 
-    def _repays_restart(self, now_s: float) -> bool:
+    def _measure(self, statuses: WorkerStatuses, now_s: float) -> RunMeasurement:
+        job = self._job
+        if statuses.has_embedding_servers:
+            self._policy.limits = replace(self.limits, may_change_pace=False)
+        self._gradient = statuses.gradient or self._gradient
+        split = BatchSplit.SIZED_BY_SCRIPT if job.is_ddp_script else current_batch_split(job, statuses.batch_split)
+        is_balanced = job.balance or statuses.is_balance_requested
+        machines = [machine for machine in statuses.machines if machine.state not in ("lost", "paused")]
+        return RunMeasurement(
+            machines=with_whole_batches(machines, is_balanced=is_balanced) if split is BatchSplit.DIVIDED else machines,
+            size_bytes=self._parameter_bytes,
+            gradient=self._gradient,
+            batch_split=split,
+            other_arithmetic_hosts=statuses.other_arithmetic_hosts,
+            start_s=self._first_step_time_s - self._begin_time_s,
+            remaining_s=self._estimate_remaining_s(now_s),
+            has_hub=bool(statuses.hub),
+            may_wait=not statuses.has_embedding_servers,
+            step_ranges_s=statuses.step_ranges_s,
+            is_balanced=is_balanced,
+        )
+
+    def _estimate_remaining_s(self, now_s: float) -> float:
+        """A run of unknown length is assumed to be at most half over."""
         with self._progress_lock:
             progress = self._progress.compute_progress_line_data()
-        return repays_restart(
-            start_s=self._first_step_time_s - self._creation_time_s,
-            trained_s=now_s - self._first_step_time_s,
-            eta_s=progress.eta_s,
-            is_epoch_eta=progress.is_epoch_eta,
-        )
+        if progress.eta_s is not None and not progress.is_epoch_eta:
+            return progress.eta_s
+        return max(now_s - self._first_step_time_s, progress.eta_s or 0.0, _ASSUMED_REMAINING_STEPS * self._step_s)
+
+    def _request_restart(self, change: TuningChange, launcher: LauncherClient) -> None:
+        text = f"auto  {change.reason}. For that, the script starts again from a checkpoint"
+        launcher.try_request(messages.UserNotice(text, "adapt"))  # at once, since the launcher ends next
+        self._pace_change = change  # before the launcher can end
+        if not launcher.try_request(messages.StopForRestart()):
+            self._pace_change = None

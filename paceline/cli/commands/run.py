@@ -143,9 +143,6 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     if job.engine != "local":
         if settings.auto:
             job = _resolve_auto_via_ray_or_ssh(job, program, show, settings.auto, correctable)
-        # Without a trial, nothing has shown that the script can take local steps.
-        if "pace" in {*settings.auto, *job.auto_options} and job.step_times is None:
-            correctable |= {"pace"}
         return train_via_ray_or_ssh(job, program, show, correctable=correctable)
     return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
 
@@ -162,8 +159,6 @@ def with_restart_request(engine: TrainingEngine, correctable: Collection[str]) -
         try:
             return engine(job, program, watch=watch, argv=argv)
         except (UsageError, ConfigError) as error:
-            if "pace" in correctable and job.pace.averages_parameters and error.refused_flag == f"--pace {job.pace}":
-                raise RestartRequestError(error.what, {"pace": "sync"}) from None
             if any(option in correctable for option in error.required_options):
                 raise RestartRequestError(error.what, error.required_options) from None
             raise

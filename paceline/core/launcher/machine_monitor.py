@@ -10,7 +10,8 @@ from statistics import fmean, median_low
 from paceline.core.data.load_balancing import MIN_BATCH_SIZE, BatchCostModel, BatchSizeTable
 from paceline.core.memory.run_state import RunState
 from paceline.core.steps.metric_rows import TimeBreakdown
-from paceline.events import STATES_BY_URGENCY, MachineStatus, WorkerStatus, WorkerStatuses
+from paceline.events import STATES_BY_URGENCY, GradientTraffic, MachineStatus, WorkerStatus, WorkerStatuses
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.machine_speeds import Bottleneck, LinkSpeeds, StepTimeWindow, find_bottleneck
 from paceline.protocol.messages import SpeedReport
 
@@ -28,7 +29,10 @@ class MachineMonitor:
         self._links = LinkSpeeds()
         self._round_trip_s_by_host = dict[str, float]()
         self._steps_by_rank = defaultdict[int, StepTimeWindow](StepTimeWindow)
+        self._timed_ranks = set[int]()
         self._self_timed_ranks = set[int]()
+        self._gradient: GradientTraffic | None = None
+        self._other_arithmetic_hosts = set[str]()
         self._counted_samples_by_rank = dict[int, float]()
         self._samples_by_host = Counter[str]()
         self._bottleneck: Bottleneck | None = None
@@ -37,9 +41,12 @@ class MachineMonitor:
         self._notice = ""
 
     def add_report(self, rank: int, report: SpeedReport, now_s: float) -> None:
+        self._gradient = report.gradient or self._gradient
+        if report.has_other_arithmetic:
+            self._other_arithmetic_hosts.add(self._host_of(rank))
         if report.step_s:
             self._self_timed_ranks.add(rank)
-            self._steps_by_rank[rank].add(report.step_s, now_s)
+            self._add_step(rank, report.step_s, now_s)
         for transfer in report.transfers:
             sender, receiver = map(self._host_of, (transfer.sender, transfer.receiver))
             if sender != receiver:
@@ -49,7 +56,18 @@ class MachineMonitor:
     def add_step_times(self, rank: int, step_times_s: Sequence[float], now_s: float) -> None:
         """Takes the times in a worker's metrics, unless the worker reports its local steps before their period ends."""
         if step_times_s and rank not in self._self_timed_ranks:
-            self._steps_by_rank[rank].add(median_low(step_times_s), now_s)
+            self._add_step(rank, median_low(step_times_s), now_s)
+
+    def _add_step(self, rank: int, step_s: float, now_s: float) -> None:
+        if rank not in self._timed_ranks:
+            self._set_timed_ranks(self._timed_ranks | {rank})
+        self._steps_by_rank[rank].add(step_s, now_s)
+
+    def _set_timed_ranks(self, ranks: set[int]) -> None:
+        """Forgets the steps of divided batches, whose size has changed with the number of workers."""
+        if ranks != self._timed_ranks and self._run_state.batch_split[0] == BatchSplit.DIVIDED:
+            self._steps_by_rank.clear()
+        self._timed_ranks = ranks
 
     def _host_of(self, rank: int | None) -> str:
         """``rank``: None for the coordinator, whose machine has no name unless it has a worker."""
@@ -86,6 +104,9 @@ class MachineMonitor:
             hub,
             step_ranges_s=self._estimate_step_ranges(machines),
             is_balance_requested=bool(self._run_state.is_balance_requested[0]),
+            batch_split=self._run_state.batch_split[0],
+            gradient=self._gradient,
+            other_arithmetic_hosts=tuple(self._other_arithmetic_hosts),
         )
 
     def _estimate_step_ranges(self, machines: Sequence[MachineStatus]) -> dict[str, tuple[float, float]]:
@@ -108,6 +129,7 @@ class MachineMonitor:
         host_by_present_rank = {worker.rank: worker.host for worker in present}
         for rank in self._steps_by_rank.keys() - host_by_present_rank.keys():
             del self._steps_by_rank[rank]
+        self._set_timed_ranks(self._timed_ranks & host_by_present_rank.keys())
         for host in {*self._host_by_rank.values()} - {*host_by_present_rank.values()}:
             self._links.forget(host)
 

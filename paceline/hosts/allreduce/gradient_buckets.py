@@ -125,6 +125,12 @@ class BucketHooks:
                 )
                 self._hook_handles.append(hook)
 
+    @property
+    def early_fraction(self) -> float:
+        """The part of a step's backward passes during which final gradients are sent."""
+        is_early = self._hook_handles and not (self._overlap_pause_steps_left or self._num_consecutive_resend_steps > 1)
+        return 1 / self._expected_backward_count if is_early else 0.0
+
     def remove_hooks(self) -> None:
         while self._hook_handles:
             self._hook_handles.pop().remove()

@@ -7,6 +7,9 @@ from collections import deque
 from statistics import median_low
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import astuple
+
+from paceline.events import GradientTraffic
 from paceline.network.link import Link
 from paceline.protocol.messages import SpeedReport, Transfer
 from paceline.system.tcp_counters import TcpCounters, read_tcp_counters
@@ -26,6 +29,9 @@ class SpeedMeter:
         self._step_times_s = deque[float](maxlen=_MAX_STEPS)
         self._compute_s = 0.0
         self._compute_s_by_optimizer = dict[int, float]()  # ``_compute_s`` at its last step
+        self._gradient_by_optimizer = dict[int, GradientTraffic]()
+        self._new_gradients = deque[GradientTraffic](maxlen=1)
+        self.has_other_arithmetic = False  # as in ``SpeedReport``
 
     def add_link(self, link: Link, *, sender: int | None, receiver: int | None) -> None:
         """Measures what this process sends on ``link``. The ends are workers' ranks, or None for the coordinator."""
@@ -38,12 +44,20 @@ class SpeedMeter:
             self._step_times_s.append(self._compute_s - self._compute_s_by_optimizer[optimizer_index])
         self._compute_s_by_optimizer[optimizer_index] = self._compute_s
 
+    def add_gradient(self, optimizer_index: int, gradient: GradientTraffic) -> None:
+        self._gradient_by_optimizer[optimizer_index] = gradient
+        dense_bytes, sparse_bytes, fractions = zip(*map(astuple, self._gradient_by_optimizer.values()), strict=True)
+        self._new_gradients.append(GradientTraffic(sum(dense_bytes), sum(sparse_bytes), min(fractions)))
+
     def take_report(self) -> SpeedReport | None:
         """Returns what was measured since the last call, if anything."""
         step_times_s = [self._step_times_s.popleft() for _ in range(len(self._step_times_s))]
         links = filter(None, (reference() for reference in self._ends_by_link.keyrefs()))
         transfers = tuple(filter(None, map(self._measure_transfer, links)))
-        return SpeedReport(transfers, median_low(step_times_s or [0.0])) if transfers or step_times_s else None
+        gradient = self._new_gradients.pop() if self._new_gradients else None
+        if not (transfers or step_times_s or gradient):
+            return None
+        return SpeedReport(transfers, median_low(step_times_s or [0.0]), gradient, self.has_other_arithmetic)
 
     def _measure_transfer(self, link: Link) -> Transfer | None:
         if (sock := link.send_socket) is None or (now := read_tcp_counters(sock)) is None:

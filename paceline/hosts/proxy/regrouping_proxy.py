@@ -51,9 +51,8 @@ class GroupMembership:
         return self._decode_settings(self._memory.group_codec[0], self._memory.is_group_balanced[0])
 
     @property
-    def are_other_settings_requested(self) -> bool:
-        run_state = self._run_state
-        return self._decode_settings(run_state.requested_codec[0], run_state.is_balance_requested[0]) != self.settings
+    def requested_settings(self) -> regrouping_rules.GroupSettings:
+        return self._decode_settings(self._run_state.requested_codec[0], self._run_state.is_balance_requested[0])
 
     def _decode_settings(self, codec_number: int, is_balanced: int) -> regrouping_rules.GroupSettings:
         codec = CODECS[codec_number - 1] if codec_number else self._job.codec

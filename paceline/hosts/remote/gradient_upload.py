@@ -27,7 +27,7 @@ class GradientUploader:
 
     def __init__(self, channel: ProxyChannel, optimizer_index: int, layout: FlatLayout) -> None:
         self._channel = channel
-        self._index = optimizer_index
+        self.optimizer_index = optimizer_index
         self._layout = layout
         self.compressor: WorkerCompressor | None = None
         self.server_push_pull: ShardedPushPull | None = None  # None without servers on other hosts
@@ -37,7 +37,7 @@ class GradientUploader:
             self.send_ranges(self.iter_ranges(buckets))
 
     def send_compressed_update(self, codec: Codec) -> None:
-        send_update(codec, self.slot.gradient, f"update/{self._index}", self._channel.send_tensor)
+        send_update(codec, self.slot.gradient, f"update/{self.optimizer_index}", self._channel.send_tensor)
 
     def send_ranges(self, ranges: Iterable[OutgoingRange]) -> None:
         """Raises LinkEndedError."""
@@ -53,8 +53,8 @@ class GradientUploader:
             row_indices = slot.sparse_indices[index][1 : abs(signed_count) + 1]
             values = self._layout.param_view(entry, slot.gradient[entry.vector_name]).view(-1)
             size = count_value_rows(row_indices) * entry.sparse_row_length
-            yield f"numbers/{self._index}/{index}", row_indices, 0, len(row_indices)
-            yield f"values/{self._index}/{index}", values[:size], 0, size
+            yield f"numbers/{self.optimizer_index}/{index}", row_indices, 0, len(row_indices)
+            yield f"values/{self.optimizer_index}/{index}", values[:size], 0, size
 
     def route_dense_gradients(self, selected_buckets: Sequence[Bucket]) -> Iterable[OutgoingRange]:
         """Sends buckets of gradients to servers on other hosts, and yields the gradients for the coordinator.
@@ -69,7 +69,7 @@ class GradientUploader:
         for bucket in selected_buckets:
             if compressor is None or bucket.vector_name not in compressor.compressed_vector_names:
                 yield (
-                    f"gradient/{self._index}/{bucket.vector_name}",
+                    f"gradient/{self.optimizer_index}/{bucket.vector_name}",
                     vectors[bucket.vector_name],
                     bucket.start,
                     bucket.stop,
@@ -77,7 +77,7 @@ class GradientUploader:
 
     def iter_uncompressed_ranges(self) -> Iterable[OutgoingRange]:
         for vector, size in self._layout.dense_vector_sizes.items():
-            yield f"gradient/{self._index}/{vector}", self.slot.gradient[vector], 0, size
+            yield f"gradient/{self.optimizer_index}/{vector}", self.slot.gradient[vector], 0, size
         yield from self.iter_ranges(())
 
     def sparse_row_counts(self) -> dict[int, int]:

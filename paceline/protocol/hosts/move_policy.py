@@ -25,7 +25,7 @@ from paceline.protocol.hosts.run_tuning import (
     predict_best_progress,
     tuning_quality,
 )
-from paceline.protocol.hosts.tuning_policy import CONFIRM_S, RELAX_S, RETRY_COST_FACTOR
+from paceline.protocol.hosts.tuning_policy import CHANGES_BACK, CONFIRM_S, RELAX_S, RETRY_COST_FACTOR
 from paceline.protocol.machine_speeds import STEP_WINDOW_S, describe_link, format_seconds
 
 MIN_SPEED_RATIO = 0.97  # of the baseline; it leaves room for the error of two measurements
@@ -108,7 +108,7 @@ def is_move_worthwhile(
     if best_progress < needed:
         return False
     change = choose_tuning(run, limits, now.tuning)
-    return False if is_settled and (change is None or change.kind == "milder") else None
+    return False if is_settled and (change is None or change.kind in CHANGES_BACK) else None
 
 
 class MovePolicy:

@@ -1,7 +1,7 @@
 """Chooses ``--pace auto`` and ``--codec auto`` for several machines, from measured steps and links.
 
-``sync`` learns most from each sample, so it stays while its exchange is cheap. Otherwise the workers overlap their
-averages with their steps, and average as often as the slowest link allows (docs/design/measuring.md).
+``sync`` trains the script's own model, so it stays while backward hides most of its exchange. Otherwise the workers
+overlap their averages with their steps, and average as often as the slowest link allows (docs/design/measuring.md).
 """
 
 from __future__ import annotations
@@ -26,10 +26,16 @@ MIN_PERIOD = 4
 SMALL_PERIOD = 4  # a stronger codec is chosen only to shorten a longer period
 MAX_PERIOD = 500
 MIN_IMBALANCE = 1.3  # ratio of the slowest to the fastest worker's step from which ``--balance`` pays
-# Progress per sample, relative to one machine, in small models. With local steps, it falls as the period grows.
-SYNC_EFFICIENCY = 0.9
-MIN_PERIOD_EFFICIENCY = 0.64
-EFFICIENCY_EXPONENT = 0.2
+BACKWARD_FRACTION = 0.6  # of a step's computing
+UNHIDDEN_FRACTION = 0.1  # of a gradient: its last bucket is complete only when backward ends
+# The part of a step that does not shrink with its batch. Half a batch costs 12 to 16 % more CPU time for each sample.
+FIXED_STEP_FRACTION = 0.12
+FIXED_STEP_S = 0.002
+# These fit the efficiencies in docs/design/measuring.md, which were measured for up to four workers.
+_LOSS_PER_ADDED_BATCH = 0.035
+_LOSSLESS_PERIOD = 3
+_DRIFT_EXPONENT = 0.1  # for each doubling of the workers
+_MAX_DRIFT_EXPONENT = 0.2
 
 
 class Route(IntEnum):
@@ -47,6 +53,8 @@ class ClusterMeasurement:
     round_trip_s: float
     compressible_bytes: int  # the dense float32 gradients of a step
     other_bytes: int = 0
+    unused_bytes: int = 0  # of ``compressible_bytes``: zeros that a gradient leaves out, such as an embedding's rows
+    hiding_fraction: float = BACKWARD_FRACTION  # the part of a step during which its gradient can travel
     num_server_hosts: int = 0  # 0 if the hosts all-reduce
     half_precision_bytes: int = 0  # only an all-reduce and local steps compress these
     route: Route = Route.MESH  # of local steps
@@ -60,6 +68,12 @@ class ClusterMeasurement:
         if averages_parameters:
             return self.route
         return Route.MESH if self.route == Route.MESH and self.has_same_arithmetic else Route.COORDINATOR
+
+    @property
+    def hidden_steps(self) -> float:
+        """For how many steps a gradient travels while backward computes. A star's parameters travel after the step."""
+        is_allreduce = self.choose_route(averages_parameters=False) == Route.MESH and not self.num_server_hosts
+        return self.hiding_fraction if is_allreduce else 0.0
 
     @property
     def step_times_s(self) -> list[float]:
@@ -84,8 +98,11 @@ class ClusterMeasurement:
         ratio = SIZE_RATIO_BY_CODEC[codec]
         compresses_16_bits = (averages_parameters or route == Route.MESH) and not self.num_server_hosts
         half_ratio = min(1.0, 2 * ratio) if compresses_16_bits else 1.0
-        size_bytes = self.compressible_bytes * ratio + self.half_precision_bytes * half_ratio + self.other_bytes
-        coding_s = 0.0 if codec == "none" else self.compressible_bytes / CODEC_BYTES_PER_S
+        dense_bytes: float = self.compressible_bytes
+        if not averages_parameters:  # in a star, whole parameters come back
+            dense_bytes -= self.unused_bytes if route == Route.MESH else self.unused_bytes / 2
+        size_bytes = dense_bytes * ratio + self.half_precision_bytes * half_ratio + self.other_bytes
+        coding_s = 0.0 if codec == "none" else dense_bytes / CODEC_BYTES_PER_S
         return num_copies * size_bytes / self.link_bytes_per_s + coding_s
 
 
@@ -112,7 +129,7 @@ def choose_pace(
     step_s = _mean_step_s(cluster, pace or Sync(), is_balanced=balance)
     # From here on, all times are in steps.
     names = [codec] if codec else AUTO_CODECS
-    gradients = {name: cluster.transfer_s(name) / step_s for name in names}
+    gradients = {name: _unhidden(cluster.transfer_s(name) / step_s, cluster.hidden_steps) for name in names}
     averages = {name: cluster.transfer_s(name, averages_parameters=True) / step_s for name in names}
     round_trip = cluster.round_trip_s / step_s
     if pace is None:
@@ -122,13 +139,14 @@ def choose_pace(
         codec = _choose_codec(_effective_pace(pace, cluster), averages if pace.averages_parameters else gradients)
     batches_per_s = predict_batches_per_s(cluster, pace, codec, is_balanced=balance)
     alone_batches_per_s = max(len(host) / max(host) for host in cluster.step_s_by_host)
-    return PaceChoice(pace, codec, balance, progress_per_sample(pace) * batches_per_s / alone_batches_per_s)
+    efficiency = progress_per_sample(pace, len(cluster.step_times_s), keeps_batch=False)
+    return PaceChoice(pace, codec, balance, efficiency * batches_per_s / alone_batches_per_s)
 
 
 def predict_batches_per_s(cluster: ClusterMeasurement, pace: Pace, codec: str, *, is_balanced: bool = False) -> float:
     step_s = _mean_step_s(cluster, pace, is_balanced=is_balanced)
     transfer = cluster.transfer_s(codec, averages_parameters=pace.averages_parameters) / step_s
-    wait = _wait_per_step(_effective_pace(pace, cluster), transfer, cluster.round_trip_s / step_s)
+    wait = _wait_per_step(_effective_pace(pace, cluster), transfer, cluster.round_trip_s / step_s, cluster.hidden_steps)
     return len(cluster.step_times_s) / step_s / (1 + wait)
 
 
@@ -182,12 +200,35 @@ def _choose_codec(pace: Pace, transfers: dict[str, float]) -> str:
     return next(codec for codec, transfer in transfers.items() if transfer <= max(limit, min(transfers.values())))
 
 
-def _wait_per_step(pace: Pace, transfer: float, round_trip: float) -> float:
-    hidden = pace.every - 1 if isinstance(pace, Overlap) else 0
-    return (max(0.0, transfer - hidden) + ROUND_TRIPS_PER_ROUND * round_trip) / pace.local_steps
+def _wait_per_step(pace: Pace, transfer: float, round_trip: float, backward: float = 0.0) -> float:
+    if isinstance(pace, Overlap):
+        transfer = max(0.0, transfer - (pace.every - 1))
+    elif pace.averages_gradients:
+        transfer = _unhidden(transfer, backward)
+    return (transfer + ROUND_TRIPS_PER_ROUND * round_trip) / pace.local_steps
 
 
-def progress_per_sample(pace: Pace) -> float:
+def _unhidden(transfer: float, backward: float) -> float:
+    return max(transfer - backward, UNHIDDEN_FRACTION * transfer)
+
+
+def progress_per_sample(pace: Pace, num_workers: int, *, keeps_batch: bool) -> float:
+    """Returns the fraction of the run's samples with which the script's own job reaches the same loss.
+    ``keeps_batch``: the workers' batches add up to the script's global batch; otherwise each has a whole one."""
+    num_batches = 1 if keeps_batch else num_workers
+    efficiency = 1 / (1 + _LOSS_PER_ADDED_BATCH * (num_batches - 1))
     if pace.averages_gradients:
-        return SYNC_EFFICIENCY
-    return MIN_PERIOD_EFFICIENCY * math.pow(MIN_PERIOD / pace.local_steps, EFFICIENCY_EXPONENT)
+        return efficiency
+    exponent = min(_DRIFT_EXPONENT * math.log2(num_workers), _MAX_DRIFT_EXPONENT)
+    return efficiency * math.pow(max(num_batches * pace.local_steps / _LOSSLESS_PERIOD, 1), -exponent)
+
+
+def divided_step_s(whole_s: float, share: float) -> float:
+    """Predicts the time of a step on this ``share`` of the batch."""
+    fixed_s = min(FIXED_STEP_FRACTION * whole_s + FIXED_STEP_S, whole_s)
+    return fixed_s + share * (whole_s - fixed_s)
+
+
+def whole_step_s(step_s: float, share: float) -> float:
+    """Reverses ``divided_step_s``."""
+    return max((step_s - (1 - share) * FIXED_STEP_S) / (share + (1 - share) * FIXED_STEP_FRACTION), step_s)

@@ -1,5 +1,5 @@
-"""Keeps choosing for ``--pace auto`` and ``--codec auto`` while a run trains: the period, the codec, the balance,
-and which machines wait (docs/design/measuring.md).
+"""Keeps choosing for ``--pace auto`` and ``--codec auto`` while a run trains: ``sync`` or local steps, the period,
+the codec, the balance, and which machines wait (docs/design/measuring.md).
 
 ``choose_tuning`` compares predictions from the measured steps and links. These hardly depend on the choice, so
 a choice does not undo its own reason. ``tuning_policy.py`` decides when to follow it.
@@ -8,7 +8,7 @@ a choice does not undo its own reason. ``tuning_policy.py`` decides when to foll
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product, starmap
@@ -17,19 +17,24 @@ from typing import NamedTuple
 
 import msgspec
 
-from paceline.events import MachineStatus
+from paceline.events import GradientTraffic, MachineStatus
 from paceline.paces import Local, Overlap, Pace, Sync
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.hosts.pace_choice import (
-    CHEAP_FRACTION,
+    BACKWARD_FRACTION,
     MAX_PERIOD,
     MIN_IMBALANCE,
     MIN_PERIOD,
     ClusterMeasurement,
     Route,
+    divided_step_s,
+    first_codec,
     predict_batches_per_s,
     progress_per_sample,
+    whole_step_s,
 )
 from paceline.protocol.machine_speeds import (
+    MIN_LOST_FRACTION,
     describe_link,
     format_bits_per_s,
     format_seconds,
@@ -38,13 +43,20 @@ from paceline.protocol.machine_speeds import (
 
 # Codec -> the assumed progress per sample. With local steps, int8 takes less CPU time than bf16.
 PROGRESS_BY_CODEC = {"none": 1.0, "int8": 0.995, "int4": 0.97}
+PROGRESS_BY_CODEC_AT_SYNC = {"none": 1.0, "int8": 0.998, "int4": 0.99}
+LOCAL_PACE = Overlap(MIN_PERIOD, 1)  # the run can double this period, but not shorten it
 MIN_GAIN = 1.1
+MIN_GAIN_OF_LOCAL_STEPS = 1.2  # they change the model, so a close race goes to ``sync``
+MIN_GAIN_WITHOUT_SPEEDUP = 2.0  # of local steps that do not beat the first machine alone, if no machine can wait
+MIN_VALUE_OF_SYNC = 1 / 15  # as a fraction of the remaining time
 MIN_GAIN_OF_WAITING = 1.05
 LINK_MARGIN = 1.5
 # The part of the ideal speed that is expected of balanced batches. It is lower while they are equal: a machine that
 # would add little then waits, which helps at once and leaves the script's batches alone.
 BALANCE_EFFICIENCY = 0.92
 FIRST_BALANCE_EFFICIENCY = 0.83
+_MESSAGE_S = 0.0005  # what the hosts add to a round trip
+_RESTART_COPIES = 3  # a restarted worker receives the weights, and Adam's two moments
 
 
 class Tuning(NamedTuple):
@@ -54,15 +66,32 @@ class Tuning(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class RunMeasurement:
-    """``machines``: those that train or are joining; the first never waits. ``size_bytes``: of one update in float32,
-    or as it is sent if the codec is fixed and the workers send gradients."""
+    """``machines``: those that train or are joining; the first never waits. ``size_bytes``: of the parameters in
+    float32. With divided batches, the machines' steps are those of ``with_whole_batches``."""
 
     machines: Sequence[MachineStatus]
     size_bytes: int
+    gradient: GradientTraffic | None = None  # None: dense, and hidden behind one backward pass
+    batch_split: BatchSplit = BatchSplit.PER_WORKER  # SIZED_BY_SCRIPT if the number of ranks is fixed
+    other_arithmetic_hosts: Collection[str] = ()
+    start_s: float = 0.0  # how long the run took to its first step
+    remaining_s: float = math.inf  # at the current speed
     has_hub: bool = False  # True if all exchanges pass through the first machine
     may_wait: bool = True  # False if the machines hold state that no other has
     step_ranges_s: Mapping[str, tuple[float, float]] = field(default_factory=dict)  # as in ``WorkerStatuses``
     is_balanced: bool = False
+
+    @property
+    def is_divided(self) -> bool:
+        return self.batch_split is BatchSplit.DIVIDED
+
+    @property
+    def num_workers(self) -> int:
+        return sum(len(machine.ranks) for machine in self.machines)
+
+    @property
+    def has_same_arithmetic(self) -> bool:
+        return not any(machine.name in self.other_arithmetic_hosts for machine in self.machines)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,24 +99,30 @@ class TuningLimits:
     """What the user has left to paceline."""
 
     pace: Pace
+    codec: str = "none"  # the job's, which a star keeps
     may_double: bool = False
     may_change_codec: bool = False
+    may_change_pace: bool = False  # between ``sync`` and LOCAL_PACE, by a restart
+    may_move_back: bool = False  # True if ``move_policy.py`` can let machines wait
     min_workers: float = math.inf  # no machine waits if fewer would be left
 
 
 @dataclass(frozen=True)
 class TuningChange:
     """``kind``: why the change is made. ``reason``: a line for the user. ``wait_reasons``: by the name of each machine
-    that begins to wait, or "" if it is tried again."""
+    that begins to wait, or "" if it is tried again. ``pace``: the one to restart with, if any."""
 
     kind: str
     tuning: Tuning
     reason: str
     wait_reasons: Mapping[str, str] = field(default_factory=dict)
+    pace: Pace | None = None
 
 
 def choose_tuning(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> TuningChange | None:
     """Returns a change that would make the run faster, or let it learn more from each sample."""
+    if (change := choose_other_pace(run, limits, current)) is not None:
+        return change
     is_measured = _is_measured(run)
     run = _with_estimates(run)
     if not run.machines:
@@ -112,21 +147,94 @@ def choose_tuning(run: RunMeasurement, limits: TuningLimits, current: Tuning) ->
     return None
 
 
+def choose_other_pace(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> TuningChange | None:
+    """Returns a change between ``sync`` and local steps, if the rest of the run repays its restart."""
+    estimated = _with_estimates(run)
+    if not limits.may_change_pace or len(estimated.machines) < 2:
+        return None
+    is_sync = limits.pace.averages_gradients
+    other = with_pace(limits, LOCAL_PACE if is_sync else Sync())
+    first = Tuning(0, other.codec)
+    staying = _find_best_with_waiting(estimated, limits, current)
+    if is_sync:
+        progress = _find_best_with_waiting(estimated, other, first)
+        is_better = _are_local_steps_needed(run, limits, staying, progress)
+        saving = 1 - staying / progress
+    else:
+        progress = _find_best(_with_slower_links(estimated), other, first)[0]
+        is_better = _is_measured(run) and MIN_GAIN_OF_WAITING * progress >= staying
+        saving = max(1 - staying / progress, MIN_VALUE_OF_SYNC)
+    cluster = _as_cluster(estimated, limits.pace)
+    # Without a restart, the run would not keep its current speed either.
+    remaining_s = run.remaining_s * (predict_progress(estimated, limits, current) / staying if _is_measured(run) else 1)
+    cost_s = run.start_s + _RESTART_COPIES * run.size_bytes / cluster.link_bytes_per_s
+    if not is_better or saving * remaining_s < cost_s:
+        return None
+    tuning = _find_faster(estimated, other, first)
+    judged = _find_best(estimated, limits, current)[1] if is_sync else tuning
+    why = _explain_transfer(estimated, limits if is_sync else other, judged)
+    return TuningChange(str(other.pace), tuning, f"{describe_tuning(other, tuning)}: {why}", pace=other.pace)
+
+
+def with_pace(limits: TuningLimits, pace: Pace) -> TuningLimits:
+    codec = first_codec(pace) if limits.may_change_codec else limits.codec
+    return replace(limits, pace=pace, codec=codec, may_double=pace.averages_parameters)
+
+
+def _are_local_steps_needed(run: RunMeasurement, limits: TuningLimits, at_sync: float, local: float) -> bool:
+    """``at_sync``, ``local``: the best ``predict_progress`` of each. A model whose steps are shorter than a round trip
+    keeps ``sync``, and its other machines wait if they can."""
+    if run.gradient is None or (_is_measured(run) and max(each.network for each in run.machines) < MIN_LOST_FRACTION):
+        return False
+    run = _with_estimates(run)
+    if local < MIN_GAIN_OF_LOCAL_STEPS * at_sync or _predict_step_s(run) < _as_cluster(run, Sync()).round_trip_s:
+        return False
+    alone = predict_progress(replace(run, machines=run.machines[:1]), limits, Tuning(0, limits.codec))
+    is_only_remedy = not limits.may_move_back and local >= MIN_GAIN_WITHOUT_SPEEDUP * at_sync
+    return is_only_remedy or local >= MIN_GAIN_OF_LOCAL_STEPS * alone
+
+
+def with_whole_batches(machines: Sequence[MachineStatus], *, is_balanced: bool) -> list[MachineStatus]:
+    """Converts steps on shares of the script's batch into steps on all of it, which do not depend on the machines."""
+    training = [machine for machine in machines if machine.step_s or machine.samples_per_s]
+    has_speeds = is_balanced and all(machine.samples_per_s for machine in training)
+    weight_by_name = {each.name: each.samples_per_s if has_speeds else len(each.ranks) for each in training}
+
+    def convert(machine: MachineStatus) -> MachineStatus:
+        if not machine.step_s:
+            return machine
+        share = weight_by_name[machine.name] / sum(weight_by_name.values()) / len(machine.ranks)
+        return msgspec.structs.replace(machine, step_s=whole_step_s(machine.step_s, share))
+
+    return [*map(convert, machines)]
+
+
 def predict_progress(run: RunMeasurement, limits: TuningLimits, tuning: Tuning) -> float:
-    """Returns batches a second, weighted by what each is worth with this period and codec."""
-    if len(run.machines) == 1:
-        (machine,) = run.machines
-        alone = limits.pace if len(machine.ranks) > 1 or limits.pace.sends_gradients else Local(MIN_PERIOD)
-        return progress_per_sample(alone) * len(machine.ranks) / (machine.step_s or math.inf)
+    """Returns the script's batches a second, weighted by what each is worth with this period and codec."""
     pace = doubled_pace(limits.pace, tuning.doublings)
-    cluster = _as_cluster(run, limits.pace)
-    codec = tuning.codec if pace.averages_parameters else "none"
-    return tuning_quality(limits, tuning) * predict_batches_per_s(cluster, pace, codec)
+    efficiency = progress_per_sample(pace, run.num_workers, keeps_batch=run.batch_split is not BatchSplit.PER_WORKER)
+    if len(run.machines) == 1:
+        return efficiency * _batches_per_step(run) / _predict_step_s(replace(run, step_ranges_s={}))
+    cluster = _as_cluster(run, pace)
+    codec = limits.codec if _is_star(run, pace) else tuning.codec
+    steps_per_s = predict_batches_per_s(cluster, pace, codec) / run.num_workers
+    return efficiency * _codec_quality(pace, codec) * _batches_per_step(run) * steps_per_s
+
+
+def _batches_per_step(run: RunMeasurement) -> int:
+    return 1 if run.is_divided else run.num_workers
+
+
+def _is_star(run: RunMeasurement, pace: Pace) -> bool:
+    has_hub = run.has_hub and len(run.machines) > 2
+    return pace.averages_gradients and (has_hub or not run.has_same_arithmetic)
 
 
 def predict_best_progress(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> float:
-    """Returns ``predict_progress`` with the best period and codec; infinity until all steps and links are measured."""
-    return _find_best(run, limits, current)[0] if _is_measured(run) else math.inf
+    """Returns ``predict_progress`` with the best period and codec. Returns infinity until all steps and links are
+    measured, and if the run is about to change its pace."""
+    is_known = _is_measured(run) and choose_other_pace(run, limits, current) is None
+    return _find_best(run, limits, current)[0] if is_known else math.inf
 
 
 def would_help(machine: MachineStatus, run: RunMeasurement, limits: TuningLimits, tuning: Tuning) -> bool:
@@ -138,15 +246,6 @@ def would_help(machine: MachineStatus, run: RunMeasurement, limits: TuningLimits
         return False
     progress, _ = _find_best(_with_slower_links(larger), limits, tuning)
     return progress >= MIN_GAIN * _find_best(without, limits, tuning)[0]
-
-
-def is_sync_cheap(run: RunMeasurement) -> bool:
-    """True if several machines that train could exchange each step's gradients without a codec."""
-    if not _is_measured(run):
-        return False
-    cluster = _as_cluster(_with_slower_links(run), Sync())
-    most = len(cluster.step_times_s) / max(cluster.step_times_s)
-    return (1 + CHEAP_FRACTION) * predict_batches_per_s(cluster, Sync(), "none") >= most
 
 
 def doubled_pace(pace: Pace, doublings: int) -> Pace:
@@ -161,7 +260,17 @@ def _is_measured(run: RunMeasurement) -> bool:
 
 
 def tuning_quality(limits: TuningLimits, tuning: Tuning) -> float:
-    return progress_per_sample(doubled_pace(limits.pace, tuning.doublings)) * PROGRESS_BY_CODEC.get(tuning.codec, 1.0)
+    """Returns what a sample is worth with this period and codec at best: if two workers divide the script's batch."""
+    pace = doubled_pace(limits.pace, tuning.doublings)
+    return progress_per_sample(pace, 2, keeps_batch=True) * _codec_quality(pace, tuning.codec)
+
+
+def _codec_quality(pace: Pace, codec: str) -> float:
+    return (PROGRESS_BY_CODEC_AT_SYNC if pace.averages_gradients else PROGRESS_BY_CODEC).get(codec, 1.0)
+
+
+def _find_best_with_waiting(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> float:
+    return max(_find_best(each, limits, current)[0] for each in (run, *_without_slowest(run, limits)))
 
 
 def _find_faster(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> Tuning:
@@ -174,9 +283,9 @@ def _find_best(
     run: RunMeasurement, limits: TuningLimits, current: Tuning, *, above: float = 0.0, max_quality: float = math.inf
 ) -> tuple[float, Tuning]:
     """Returns the best ``predict_progress`` with its period and codec; ``(above, current)`` if none beats ``above``."""
-    if len(run.machines) == 1:
+    if len(run.machines) == 1 or _is_star(run, limits.pace):
         return max(above, predict_progress(run, limits, current)), current
-    most_batches_per_s = sum(len(machine.ranks) for machine in run.machines) / _predict_step_s(run)
+    most_batches_per_s = _batches_per_step(run) / _predict_step_s(run)
     best = above, current
     for quality, tuning in _list_tunings(limits, current.codec):
         if quality * most_batches_per_s <= best[0]:
@@ -196,7 +305,7 @@ def _list_tunings(limits: TuningLimits, codec: str) -> list[tuple[float, Tuning]
 
 def _with_estimates(run: RunMeasurement) -> RunMeasurement:
     """Assumes the best of a machine that has yet to train: fast steps, and that its download has shared a link with
-    all other machines. Ignores all link speeds while several machines have yet to train. Returns no machine if none
+    all that train. Ignores all link speeds while several machines have yet to train. Returns no machine if none
     has trained. Steps are those with the script's batch size."""
     run = replace(run, machines=[with_script_batch_size(machine, run) for machine in run.machines])
     step_times_s = [machine.step_s for machine in run.machines if machine.step_s]
@@ -206,13 +315,13 @@ def _with_estimates(run: RunMeasurement) -> RunMeasurement:
         # Several joining machines share the sender's link unevenly, so no measured speed is reliable.
         if len(run.machines) > len(step_times_s) + 1:
             return msgspec.structs.replace(guess, send_bytes_per_s=None, receive_bytes_per_s=None)
-        return guess if machine.step_s else _scale_link(guess, len(run.machines))
+        return guess if machine.step_s else _scale_link(guess, len(step_times_s))
 
     return replace(run, machines=[estimate(each) for each in run.machines if step_times_s])
 
 
 def with_script_batch_size(machine: MachineStatus, run: RunMeasurement) -> MachineStatus:
-    step_range_s = run.step_ranges_s.get(machine.name)
+    step_range_s = None if run.is_divided else run.step_ranges_s.get(machine.name)
     return msgspec.structs.replace(machine, step_s=step_range_s[1]) if step_range_s else machine
 
 
@@ -231,11 +340,13 @@ def _scale_link(machine: MachineStatus, factor: float) -> MachineStatus:
 def _predict_step_s(run: RunMeasurement) -> float:
     """Returns how long the slowest worker computes for a step, with balanced batches if those are possible."""
     step_times_s = [machine.step_s or math.inf for machine in run.machines for _ in machine.ranks]
+    if run.is_divided:
+        step_times_s = [divided_step_s(step_s, 1 / run.num_workers) for step_s in step_times_s]
     if not run.step_ranges_s:
         return max(step_times_s)
     ideal_s = harmonic_mean(step_times_s)
     shortest_s = max(run.step_ranges_s.get(machine.name, (0.0,))[0] for machine in run.machines)
-    efficiency = BALANCE_EFFICIENCY if run.is_balanced else FIRST_BALANCE_EFFICIENCY
+    efficiency = BALANCE_EFFICIENCY if run.is_balanced or run.is_divided else FIRST_BALANCE_EFFICIENCY
     return min(max(ideal_s / efficiency, shortest_s), max(step_times_s))
 
 
@@ -254,12 +365,19 @@ def _as_cluster(run: RunMeasurement, pace: Pace) -> ClusterMeasurement:
     first, *others = run.machines
     has_hub = run.has_hub and len(others) > 1
     step_s = _predict_step_s(run)
+    gradient = run.gradient if run.gradient and pace.averages_gradients else GradientTraffic(run.size_bytes)
+    # A star sends back all dense parameters, and only the changed rows of sparse ones.
+    dense_bytes = gradient.dense_bytes if gradient.sparse_bytes else max(run.size_bytes, gradient.dense_bytes)
     copies = len(others) if has_hub else 1  # that the first link carries, for each one on another link
     return ClusterMeasurement(
         step_s_by_host=[[step_s] * len(machine.ranks) for machine in run.machines],
         link_bytes_per_s=min(link_bytes_per_s(first), copies * min(map(link_bytes_per_s, others))),
-        round_trip_s=max(machine.round_trip_s for machine in run.machines),
-        compressible_bytes=run.size_bytes,
+        round_trip_s=max(machine.round_trip_s for machine in run.machines) + _MESSAGE_S,
+        compressible_bytes=dense_bytes,
+        unused_bytes=dense_bytes - gradient.dense_bytes,
+        other_bytes=gradient.sparse_bytes,
+        hiding_fraction=BACKWARD_FRACTION * gradient.early_fraction,
+        has_same_arithmetic=run.has_same_arithmetic,
         route=Route.MESH if not has_hub else Route.ONE_REDUCER if pace.averages_parameters else Route.COORDINATOR,
     )
 
@@ -275,19 +393,28 @@ def _without_slowest(run: RunMeasurement, limits: TuningLimits) -> Iterator[RunM
 
 
 def _explain_tuning(run: RunMeasurement, limits: TuningLimits, judged: Tuning, chosen: Tuning) -> str:
+    return f"{describe_tuning(limits, chosen)}: {_explain_transfer(run, limits, judged)}"
+
+
+def _explain_transfer(run: RunMeasurement, limits: TuningLimits, judged: Tuning) -> str:
     cluster = _as_cluster(run, limits.pace)
     slowest = run.machines[0]
     if cluster.link_bytes_per_s < link_bytes_per_s(slowest):
         slowest = min(run.machines[1:], key=link_bytes_per_s)
-    transfer = format_seconds(cluster.transfer_s(judged.codec, averages_parameters=True))
-    text = f"{describe_tuning(limits, chosen)}: an averaging round takes {transfer} {_describe_codec(judged.codec)}"
+    is_local = limits.pace.averages_parameters
+    is_star = _is_star(run, limits.pace)
+    codec = limits.codec if is_star else judged.codec
+    transfer = format_seconds(cluster.transfer_s(codec, averages_parameters=is_local))
+    what = "an averaging round" if is_local else "an exchange of gradients" + " through the first machine" * is_star
+    text = f"{what} takes {transfer} {_describe_codec(codec)}"
     if math.isfinite(speed := link_bytes_per_s(slowest)):
         text += f" ({slowest.name} has {format_bits_per_s(speed)})"
     return f"{text}, and a step {format_seconds(max(cluster.step_times_s))}"
 
 
 def describe_tuning(limits: TuningLimits, tuning: Tuning) -> str:
-    return f"averages every {limits.pace.local_steps << tuning.doublings} steps {_describe_codec(tuning.codec)}"
+    period = limits.pace.local_steps << tuning.doublings
+    return f"averages {f'every {period} steps' if period > 1 else 'at every step'} {_describe_codec(tuning.codec)}"
 
 
 def _describe_codec(codec: str) -> str:

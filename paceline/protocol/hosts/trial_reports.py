@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from paceline.protocol.hosts.pace_choice import MIN_IMBALANCE, ClusterMeasurement, Route
+from paceline.protocol.hosts.pace_choice import BACKWARD_FRACTION, MIN_IMBALANCE, ClusterMeasurement, Route
 from paceline.protocol.messages import NonNegativeInt
 
 TRIAL_NOTICE_KIND = "trial"  # the text of such a notice is a ``WorkerTrialReport`` as JSON
@@ -37,6 +37,7 @@ class WorkerTrialReport(msgspec.Struct):
     half_precision_bytes: NonNegativeInt = 0
     other_bytes: NonNegativeInt = 0
     has_sparse_gradients: bool = False
+    is_on_cpu: bool = True  # a GPU's gradients travel only after backward
     can_balance: bool = False
     has_stopped: bool = False  # True after MAX_TIMED_STEPS, or if the script was about to save
     route: Route = Route.MESH
@@ -85,6 +86,7 @@ def merge_trial_reports(reports: Collection[WorkerTrialReport], num_server_hosts
         round_trip_s=max((link.round_trip_s for link in links), default=0.0),
         compressible_bytes=max(report.compressible_bytes for report in reports),
         other_bytes=max(report.other_bytes for report in reports),
+        hiding_fraction=BACKWARD_FRACTION if all(report.is_on_cpu for report in reports) else 0.0,
         num_server_hosts=num_server_hosts,
         half_precision_bytes=max(report.half_precision_bytes for report in reports),
         route=max(report.route for report in reports),

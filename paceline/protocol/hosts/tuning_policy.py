@@ -5,7 +5,8 @@
    with each such change.
 3. A waiting machine is not measured. It is tried again after a delay that doubles with each failure, and sooner if the
    others have changed so that it would help.
-4. A change to ``sync`` needs a restart. It must be right for RELAX_S, and the rest of the run must repay the restart.
+4. A change to local steps must last only for LOCAL_STEPS_CONFIRM_S, since steps are slow meanwhile. A change to ``sync``
+   is a change back.
 """
 
 from __future__ import annotations
@@ -29,16 +30,11 @@ from paceline.protocol.hosts.run_tuning import (
 from paceline.protocol.machine_speeds import MIN_STEP_SAMPLES, STEP_WINDOW_S
 
 CONFIRM_S = 5.0
+LOCAL_STEPS_CONFIRM_S = 2.0
 RELAX_S = 30.0
 RETRY_COST_FACTOR = 20  # failed tries of a machine take at most one part in this many of the time
-RESTART_COST_FACTOR = 15  # ``sync`` saves about 8 % of the time, so it repays a start in this many times as long
+CHANGES_BACK = ("milder", "sync")  # kinds of changes that make the run no faster
 _EARLY_RETRY_FRACTION = 0.1
-
-
-def repays_restart(*, start_s: float, trained_s: float, eta_s: float | None, is_epoch_eta: bool) -> bool:
-    """``start_s``: how long the run took to start. A run of unknown length is assumed to be at most half over."""
-    remaining_s = max(trained_s, eta_s or 0.0) if eta_s is None or is_epoch_eta else eta_s
-    return remaining_s >= RESTART_COST_FACTOR * start_s
 
 
 class _WaitingMachine(NamedTuple):
@@ -48,11 +44,12 @@ class _WaitingMachine(NamedTuple):
 
 
 class TuningPolicy:
-    """Follows one run. Call ``update`` about once a second, and carry out each change that it returns."""
+    """Follows one run. Call ``update`` about once a second, and carry out each change that it returns. The policy
+    outlasts the restart for another pace."""
 
-    def __init__(self, limits: TuningLimits, codec: str) -> None:
+    def __init__(self, limits: TuningLimits) -> None:
         self.limits = limits
-        self.tuning = Tuning(0, codec)
+        self.tuning = Tuning(0, limits.codec)
         self._proposal = "", 0.0  # the latest proposal's kind, and since when it is made
         self._num_relaxations = 0
         self._waiting_by_name = dict[str, _WaitingMachine]()
@@ -65,11 +62,16 @@ class TuningPolicy:
         kind = change.kind if change else ""
         if kind != self._proposal[0]:
             self._proposal = kind, now_s
-        lasting_s = RELAX_S * 2**self._num_relaxations if kind == "milder" else CONFIRM_S
+        is_back = kind in CHANGES_BACK
+        lasting_s = LOCAL_STEPS_CONFIRM_S if change and change.pace else CONFIRM_S
+        if is_back:
+            lasting_s = RELAX_S * 2**self._num_relaxations
         if change is None or now_s < self._proposal[1] + lasting_s:
             return self._retry_machine(run, now_s)
         self._proposal = "", now_s
-        self._num_relaxations += kind == "milder"
+        self._num_relaxations += is_back
+        if change.pace is not None:
+            return change
         has_other_tuning = change.tuning != self.tuning
         self.tuning = change.tuning
         if not change.wait_reasons:
@@ -82,6 +84,12 @@ class TuningPolicy:
         lines = [f"{name} is paused: {reason}" for name, reason in reasons.items()]
         lines += [f"the run {describe_tuning(self.limits, self.tuning)}"] * has_other_tuning
         return replace(change, reason="; ".join(lines), wait_reasons=reasons)
+
+    def restart(self, limits: TuningLimits, tuning: Tuning) -> None:
+        """Call it when the run starts again. All machines then train."""
+        self.limits = limits
+        self.tuning = tuning
+        self._waiting_by_name.clear()
 
     def forget(self, name: str) -> None:
         """Call it when a machine has left the run."""

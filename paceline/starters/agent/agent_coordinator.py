@@ -8,9 +8,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.process_config import decode_job
+from paceline.core.process.process_config import decode_job, encode_job
 from paceline.errors import HostError, NotBack, PacelineError
 from paceline.events import Notice, Record, Summary
 from paceline.network.job_key import KEY_ENV_VAR, KEY_FILE_ENV_VAR
@@ -19,7 +21,7 @@ from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_starter import AgentStarter
 from paceline.starters.agent.cluster_monitor import NO_ANSWER_REASON, ClusterMonitor
 from paceline.starters.run_supervisor import Supervisor
-from paceline.starters.run_tuner import RestartWith
+from paceline.starters.run_tuner import with_saved_pace
 
 
 class CoordinatorSteppedDownError(PacelineError):
@@ -38,7 +40,6 @@ class AgentCoordinator:
     cluster: ClusterMonitor
     reserved_port_sockets: Sequence[socket.socket]
     is_restart: Callable[[PacelineError], bool] = lambda error: False
-    restart_with: RestartWith | None = None
 
     def run(
         self,
@@ -51,12 +52,13 @@ class AgentCoordinator:
 
         Raises the run's error, or CoordinatorSteppedDownError.
         """
-        config = self.config
+        job = with_saved_pace(decode_job(self.config.encoded_job), resume)
+        config = msgspec.structs.replace(self.config, encoded_job=encode_job(job))
         summaries = list[Summary]()
-        starter = AgentStarter(config, self.cluster, self.reserved_port_sockets, self.restart_with)
+        starter = AgentStarter(config, self.cluster, self.reserved_port_sockets)
         supervisor = Supervisor(
             starter,
-            decode_job(config.encoded_job),
+            job,
             Script(Path(config.machine.script), config.machine.args),
             argv=config.argv,
             files=config.file_snapshot,
@@ -71,6 +73,7 @@ class AgentCoordinator:
             elif not self.cluster.view.step_down_reason or not isinstance(record, Notice):
                 watch(record)
 
+        supervisor.choose_next_job = starter.choose_next_job
         os.environ.pop(KEY_FILE_ENV_VAR, None)
         os.environ[KEY_ENV_VAR] = config.job_key_hex  # the proxy processes read the job key from the environment
         try:

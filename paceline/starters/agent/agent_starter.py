@@ -36,7 +36,7 @@ from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
 from paceline.starters.agent.thread_counts import threads_per_worker
 from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
 from paceline.starters.launcher_client import LauncherClient
-from paceline.starters.run_tuner import RestartWith, RunTuner
+from paceline.starters.run_tuner import RunTuner, with_auto_pace
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId
 from paceline.starters.task_factory import TaskFactory
 
@@ -55,9 +55,7 @@ class AgentStarter:
         config: AgentConfig,
         cluster: ClusterMonitor,
         reserved_port_sockets: Sequence[socket.socket],
-        restart_with: RestartWith | None,
     ) -> None:
-        self._restart_with = restart_with
         self._config = config
         self._cluster = cluster
         self._available_hosts: Collection[int] = cluster.table.available_hosts
@@ -72,10 +70,21 @@ class AgentStarter:
         self._failed_ranks = SimpleQueue[int]()
         self._exit_stack = ExitStack()
         self._last_sent_progress: TrainingProgress | None = None
+        self._tuner = RunTuner(job)
+        self._is_planned_restart = False
 
     @property
     def can_restart(self) -> bool:
         return not self._cluster.should_stop_training
+
+    def choose_next_job(self, error: PacelineError) -> tuple[Job, str] | None:
+        """Returns the job with which ``--auto`` continues after this end, and a notice; None if the run ends."""
+        if not self.can_restart or (choice := self._tuner.choose_next_pace(error)) is None:
+            return None
+        pace, notice = choice
+        self._requested_job = with_auto_pace(self._requested_job, pace)
+        self._is_planned_restart = True
+        return self._requested_job, notice
 
     def place(self, resume: LoadedCheckpoint | None) -> Placement:
         config = self._config
@@ -94,7 +103,7 @@ class AgentStarter:
             lambda rank: self._forget(ProcessId("worker", rank)),
             self._start_moved_rank,
         )
-        self._tuner = RunTuner(job, table.min_workers, self._restart_with)
+        self._tuner.begin(job, table.min_workers)
         self._move_gate = MoveGate(job, self._cluster, self._ranks, self._tuner, self._prepare_machine)
         self._has_reported_lost_parameters = False
         self._progress_counter = ProgressCounter(config.run_directory)
@@ -133,7 +142,8 @@ class AgentStarter:
         job = self._job
         if not self._can_grow:
             return 0
-        return job.worker_limit + (job.is_ddp_script and job.open and job.workers > 1 and job.pace.averages_parameters)
+        has_regrouping = job.pace.averages_parameters or bool(job.auto_options)
+        return job.worker_limit + (job.is_ddp_script and job.open and job.workers > 1 and has_regrouping)
 
     def _list_host_ids(self) -> list[str]:
         """Returns each rank's host ID; "" for a free rank."""
@@ -150,6 +160,8 @@ class AgentStarter:
         stages or shards, gives their machines time to return. Raises WorkersLost, Interrupted."""
         cluster = self._cluster
         start_s = time.monotonic()
+        loss_wait_s = 0.0 if self._is_planned_restart else _HOST_LOSS_WAIT_S
+        self._is_planned_restart = False
         has_lost_host = False
 
         def is_settled() -> bool:
@@ -157,7 +169,7 @@ class AgentStarter:
             waited_s = time.monotonic() - start_s
             has_lost_host |= any(cluster.table[host].is_lost for host in self._available_hosts)
             if all(cluster.table[host].is_connected for host in self._hosts_with_model_parts):
-                return has_lost_host or waited_s > _HOST_LOSS_WAIT_S
+                return has_lost_host or waited_s >= loss_wait_s
             is_overdue = waited_s > self._job.return_timeout
             if is_overdue and self._job.uses_torch_groups:
                 raise WorkersLost("a machine with shards has not returned")
@@ -251,7 +263,7 @@ class AgentStarter:
         yield from self._take_ended_processes()
         if cluster.view.step_down_reason:
             return
-        if self._job.stages == 1:
+        if self._job.stages == 1 and not self._tuner.is_restarting:
             self._tune(launcher)
             self._ranks.update(launcher)
         self._request_due_starts()
@@ -285,12 +297,13 @@ class AgentStarter:
             yield ProcessEnded(
                 process, exited.exit_code, exited.last_output, member.name if member else "", exited.kill
             )
-            if process.role == "worker" and (exited.exit_code or not self._job.is_ddp_script):
+            has_failed = not self._tuner.is_restarting and (exited.exit_code or not self._job.is_ddp_script)
+            if process.role == "worker" and has_failed:
                 self._ranks.on_failure(process.rank)
 
     def _save_hosts(self, directory: Path) -> None:
         """Lets ``paceline resume`` continue on the current machines."""
-        job = self._config.current_job(self._cluster.table)
+        job = replace(self._config.current_job(self._cluster.table), pace=self._job.pace, codec=self._job.codec)
         if job.hosts != self._saved_job.hosts:
             self._saved_job = job
             text = config_file.dump_config(job, self._config.machine.script, self._config.machine.args)
@@ -326,7 +339,7 @@ class AgentStarter:
         threads = threads_per_worker(job.threads, machine.cores, num_processes, machine.max_threads)
         self._tasks.set_hosts(self._list_host_ids())
         task = self._tasks.make_task(process, Script(Path(machine.script), machine.args), threads)
-        task = msgspec.structs.replace(task, host_name=member.name)
+        task = msgspec.structs.replace(task, host_name=member.name, has_local_steps=job.pace.averages_parameters)
         if process.role == "server" or job.stages > 1:
             return task
         if job.is_ddp_script:

@@ -40,7 +40,8 @@ class LocalWorkers:
         self._is_invited = bool(config.member.invitation_id)
         self._transfer_file = transfer_file if self._is_invited else ""
         self._files = config.file_snapshot.for_remote_hosts(job)
-        self._keeps_last_average = job.pace.averages_parameters and not job.is_ddp_script
+        self._is_ddp_script = job.is_ddp_script
+        self._keeps_last_average = False
         modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
         self.forkserver = (
             AgentForkserver(modules, config.hash_seed, _choose_early_imports(config, job))
@@ -62,6 +63,9 @@ class LocalWorkers:
     def start(self, request: StartWorker) -> None:
         task = replace(request.task, file_snapshot=self._files, run_directory=self._run_directory)
         task = replace(task, transfer_file=self._transfer_file, is_invited=self._is_invited)
+        if not task.is_preparation:
+            self._keeps_last_average = task.has_local_steps and not self._is_ddp_script
+            self.has_last_average &= self._keeps_last_average
         self.has_last_average |= task.is_standby and self._keeps_last_average
         if task.is_preparation:
             if task.process_index not in self.processes:  # the coordinator repeats its request

@@ -121,7 +121,7 @@ class ReplicaSender(threading.Thread):
         self._warn = warn
         self._host_name = host_name
         self._has_warned_of_failure = False
-        self._yields_link = job.pace.averages_parameters
+        self._yields_link = job.pace.averages_parameters or "pace" in job.auto_options
         self._saves_cpu_time = self._yields_link and job.saves_by_itself and not is_shared
         self._last_copy_s = -math.inf  # a resumed run may be far ahead of the standby, so its first copy is due at once
         self._may_postpone = self._yields_link and job.saves_by_itself and not (job.is_ddp_script or job.servers)
