@@ -19,6 +19,10 @@ class BatchSplit(IntEnum):
     PER_WORKER = 2  # each worker trains on whole batches, so the global batch is larger than the script's
     SIZED_BY_SCRIPT = 3  # as PER_WORKER, but the script was written for this number of workers, and needs no scaling
 
+    @property
+    def may_divide(self) -> bool:
+        return self in (BatchSplit.UNDECIDED, BatchSplit.DIVIDED)
+
 
 def current_batch_split(job: Job, decided: int) -> BatchSplit:
     """``decided``: what the workers have decided so far, which counts only if the options leave them the choice."""

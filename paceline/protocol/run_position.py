@@ -32,6 +32,8 @@ class RunPosition(NamedTuple):
     num_trained: int = 0
     num_leftover: int = 0  # batches that followed the last step of their shard
     batch_offset: int = 0  # keeps the position where it was when N changed
+    # True if the workers divide each batch. Then N is 1, and a batch counts once the first of its slices does.
+    is_divided: bool = False
 
     @property
     def num_batches(self) -> int:

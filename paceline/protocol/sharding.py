@@ -11,7 +11,8 @@ every worker in the run waits there or has finished the epoch, a worker decides 
     synchronous step is then in progress, so all workers take part in the next one.
 
 A worker that joins within an epoch may request a sharding. The others then end their shards early, each after a step,
-and the next sharding divides all that is left among the workers that wait at the end of their shards.
+and the next sharding divides all that is left among the workers that wait at the end of their shards. If the
+workers divide each batch, a death or a departure requests such a sharding too, since all later steps would lack a slice.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ MAX_JOINS_PER_EPOCH = 32  # further workers wait for the next epoch
 
 class PendingJoin(NamedTuple):
     """A joining worker's request for a shard of this loader's epoch. ``max_shards``: the most shards into which the
-    remaining batches may be divided."""
+    remaining batches may be divided; 1 if every worker gets a slice of each."""
 
     loader: int
     max_shards: int

@@ -10,6 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
+from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
@@ -23,6 +24,7 @@ from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, WorkerL
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
 from paceline.core.data.split_batches import check_batch_is_splittable, split_collated_batches
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import StreamOpened
 
@@ -49,6 +51,24 @@ class BatchSharder(WorkerLoader):
         self._evaluation_shard: ShardAssignment | None = None  # the shard that the open evaluation reads now
         self._was_len_called_before_evaluation: bool | None = None  # None until the first evaluation
         self._last_evaluation: _FinishedEvaluation | None = None
+        self._undivided_length = 0  # set if ``--auto`` may divide the batches
+
+    @property
+    def batch_size(self) -> int:
+        """The script's batch size; 0 if it is unknown."""
+        return loader_batch_size(self.original_loader)
+
+    @property
+    def can_redivide_batches(self) -> bool:
+        """True if the batches can be divided anew within an epoch, as workers come and go."""
+        return self._can_end_shard_early and self.original_loader.batch_sampler is not None and self.batch_size != 1
+
+    def follow_batch_split(self, split: BatchSplit) -> None:
+        """Applies the choice of ``--auto``. A script may size its schedule before that choice, so in every worker
+        ``len(loader)`` is the undivided length before training."""
+        if split is not BatchSplit.SIZED_BY_SCRIPT and self.can_redivide_batches:
+            self._undivided_length = len(self.original_loader)
+        self._data_shard = replace(self._data_shard, split_batches=split.may_divide and self.can_redivide_batches)
 
     def _current_epoch_and_shard(self) -> tuple[int, DataShard]:
         evaluation_shard = self._evaluation_shard if self._is_iterating else None
@@ -136,7 +156,7 @@ class BatchSharder(WorkerLoader):
         start after others were added or lost."""
         if self._is_before_training:
             self._record.is_initial_length_read |= self.was_len_called
-            return self.initial_num_batches()
+            return self._undivided_length or self.initial_num_batches()
         length = len(self)
         last = self._last_evaluation
         if last is None or last.num_steps != self._epoch_tracker.num_steps:
@@ -195,12 +215,16 @@ class BatchSharder(WorkerLoader):
             was_len_called=self._was_len_called_before_evaluation,
         )
         shards = [self._evaluation_shard]
-        yield from read_shard()
+        yield from self._without_empty_slices(read_shard())
         while (shard := epoch_tracker.loop_calls.next_evaluation_shard(self._loader_id)) is not None:
             self._evaluation_shard = shard
             shards.append(shard)
-            yield from self._iter_without_drawing_seed(read_shard)
+            yield from self._without_empty_slices(self._iter_without_drawing_seed(read_shard))
         self._last_evaluation = _FinishedEvaluation(epoch_tracker.num_steps, self._num_yielded, shards)
+
+    def _without_empty_slices(self, batches: Iterator[CountedBatch]) -> Iterator[CountedBatch]:
+        """An empty slice has a dummy sample, which the script would count in its metrics."""
+        return filter(itemgetter(1), batches) if self._data_shard.split_batches else batches
 
     def _read_inner_evaluation(self) -> Iterator[CountedBatch]:
         reader = self._make_evaluation_reader()
@@ -286,7 +310,7 @@ class StreamSharder(BatchSharder):
             all_batches = self._iter_and_report_first_hash(all_batches, epoch)
         batch_size = loader_batch_size(self._source)
         dummy_slices = list[Any]()
-        if (num_slices := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
+        if (num_slices := data_shard.slices_per_stream_batch(self._loader_id, epoch)) > 1:
             all_batches = split_collated_batches(all_batches, num_slices, dummy_slices)
             total = total and total * num_slices
             batch_size = 0
@@ -317,12 +341,12 @@ class StreamSharder(BatchSharder):
 
     def num_batches_in_shard(self, data_shard: DataShard) -> int:
         epoch = self._epoch_tracker.shards.current_epoch(self._loader_id)
-        batches = len(self._source) * data_shard.slices_per_batch(self._loader_id, epoch)  # type: ignore[arg-type]
+        batches = len(self._source) * data_shard.slices_per_stream_batch(self._loader_id, epoch)  # type: ignore[arg-type]
         return _round_robin_if_unsized(data_shard, self._num_batches_or_none()).nominal_length(batches, epoch)
 
     def exact_num_batches(self) -> int:
         epoch, data_shard = self._current_epoch_and_shard()
-        num_slices = data_shard.slices_per_batch(self._loader_id, epoch)
+        num_slices = data_shard.slices_per_stream_batch(self._loader_id, epoch)
         batches = len(self._source) * num_slices  # type: ignore[arg-type]
         total = self._num_batches_or_none()
         total = total and total * num_slices

@@ -29,6 +29,7 @@ class TrainedBatches(msgspec.Struct, frozen=True):
     ``has_same_sharding``: the resumed run shards in the same way, so this record matters only if the batch size
     changes. ``split_sizes``: the batch sizes chosen by ``--balance``. ``is_last_step_unsplit``: the last step's samples
     were not split among all workers. ``has_legacy_shuffle``: the epoch was shuffled by version 0.1.0.
+    ``has_legacy_slices``: a version up to 0.8.0 has resharded divided batches, and has handed out whole slices.
     """
 
     epoch: int
@@ -44,6 +45,7 @@ class TrainedBatches(msgspec.Struct, frozen=True):
     split_sizes: BatchSizeChanges = msgspec.field(default=(), name="cuts")
     is_last_step_unsplit: bool = msgspec.field(default=False, name="is_uncut")
     has_legacy_shuffle: bool = msgspec.field(default=False, name="has_old_order")
+    has_legacy_slices: bool = False
 
     @property
     def num_workers_sharing_last_step(self) -> int:

@@ -42,8 +42,9 @@ class DataShard:
     trained_before_reshard: tuple[tuple[int, ...], ...] = ()
     # per-worker batch sizes; only with ``--balance``.
     balanced_batch_sizes: BalancedBatchSizes | None = field(default=None, compare=False)
-    split_batches: bool = False  # True with ``--split-batches``
-    batch_size: int = 0  # the loader's, with ``--split-batches``; 0 if it is unknown
+    split_batches: bool = False  # True if the workers divide the script's batches
+    # With ``--split-batches``, the loader's batch size: workers take turns with batches that are too small to divide.
+    batch_size: int = 0
     # False if a step need not average over all workers (``--pace`` quorum, bounded, async).
     averages_all_workers: bool = True
     batches_per_step: int = 0  # the value of ``--batches-per-step``; 0 if it is not set
@@ -208,13 +209,18 @@ class DataShard:
     def has_unsplittable_batches(self) -> bool:
         return 0 < self.batch_size < self.num_workers
 
-    def slices_per_batch(self, loader_id: int, epoch: int) -> int:
-        """Returns the number of slices per batch: with ``--split-batches``, one for each worker, including workers that
-        have left during the epoch. Returns 1 without it, and if a batch has fewer samples than that.
-        """
+    @property
+    def divides_batches(self) -> bool:
+        return self.split_batches and not self.has_unsplittable_batches
+
+    @property
+    def num_slices(self) -> int:
+        return self.num_workers if self.divides_batches else 1
+
+    def slices_per_stream_batch(self, loader_id: int, epoch: int) -> int:
+        """Returns ``num_slices`` at the epoch's start. A stream keeps its slices when a worker leaves."""
         trained = self.trained_batch_records(loader_id, epoch) if self.split_batches else ()
-        num_slices = (trained[0].num_workers if trained else self.num_workers) if self.split_batches else 1
-        return 1 if 0 < self.batch_size < num_slices else num_slices
+        return replace(self, num_workers=trained[0].num_workers).num_slices if trained else self.num_slices
 
     def nominal_length(self, num_batches: int, epoch: int) -> int:
         """Returns how many of the ``num_batches`` belong to this worker. With ``round_robin``, returns the largest

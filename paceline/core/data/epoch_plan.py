@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from dataclasses import dataclass, replace
-from functools import reduce
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 from zlib import crc32
 
@@ -23,11 +22,11 @@ from paceline.core.data.batch_sharder import shard_stream
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import summarize_sampler_attributes
-from paceline.core.data.load_balancing import BatchSizesFn, resplit_global_batch
+from paceline.core.data.load_balancing import BatchSizesFn, apply_batch_size_changes, resplit_global_batch
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.sample_assignment import batch_bounds
 from paceline.core.data.seeds import iter_with_isolated_rng, temporary_seed
-from paceline.core.data.split_batches import split_index_batches, subdivide_batch_bounds
+from paceline.core.data.split_batches import regroup_untrained_samples, split_index_batches, subdivide_batch_bounds
 
 # Number of items hashed to compare the workers' sample orders, if the order is a list. An index array is hashed whole.
 _NUM_FINGERPRINT_ITEMS = 64
@@ -43,30 +42,47 @@ class EpochOrder:
     """The order of an epoch's samples, which all workers share.
 
     ``items``: the sample indices as int64[n], or a list if the sampler yields anything else. They are cut into batches
-    of ``batch_size``; if that is None, they are batches already. ``slices_per_batch``: slices per batch
-    (``--split-batches``).
+    of ``batch_size``; if that is None, they are batches already. ``divided_bounds``: the bounds of the script's batches
+    in ``items``, if the workers divide each of them.
     """
 
     items: Any
     batch_size: int | None = None
     drop_last: bool = False
-    slices_per_batch: int = 1
+    divided_bounds: NDArray[np.int64] | None = None
+
+    def divided(self, batch_size: int = 0) -> EpochOrder:
+        """Returns an order whose batches the workers divide. Cuts them anew if ``batch_size`` is another one."""
+        size = self.batch_size and (batch_size or self.batch_size)
+        if self.divided_bounds is not None and size == self.batch_size:
+            return self
+        if size is None:
+            batches = [batch.tolist() if hasattr(batch, "tolist") else batch for batch in self.items]
+            return EpochOrder([*chain.from_iterable(batches)], divided_bounds=np.cumsum([0, *map(len, batches)]))
+        return EpochOrder(self.items, size, divided_bounds=batch_bounds(len(self.items), size, 1, self.drop_last))
 
     def to_batches(self, workers: int) -> Sequence[Any]:
+        if self.divided_bounds is not None:
+            return _LazyBatchList(self.items, subdivide_batch_bounds(self.divided_bounds, workers))
         if self.batch_size is None:
-            return (
-                self.items if self.slices_per_batch == 1 else [*split_index_batches(self.items, self.slices_per_batch)]
-            )
-        if self.slices_per_batch > 1:
-            bounds = batch_bounds(len(self.items), self.batch_size, 1, self.drop_last)
-            return _LazyBatchList(self.items, subdivide_batch_bounds(bounds, self.slices_per_batch))
+            return self.items  # type: ignore[no-any-return]
         return _LazyBatchList(self.items, batch_bounds(len(self.items), self.batch_size, workers, self.drop_last))
+
+    def without_trained_slices(self, trained: TrainedBatches) -> EpochOrder:
+        """Returns the divided order without the slices that were trained on."""
+        if trained.has_legacy_slices:
+            slices = self.divided().to_batches(1 if trained.sharding_id else trained.num_workers)
+            return EpochOrder([*trained.remaining_batches(slices, len(slices))]).divided()
+        order = self.divided(trained.batch_size)
+        assert order.divided_bounds is not None
+        slice_bounds = subdivide_batch_bounds(order.divided_bounds, trained.num_workers)
+        apply_batch_size_changes(slice_bounds, trained.split_sizes)
+        positions, bounds = regroup_untrained_samples(slice_bounds, trained.batches_per_worker)
+        items = order.items[positions] if isinstance(order.items, np.ndarray) else [order.items[i] for i in positions]
+        return replace(order, items=items, divided_bounds=bounds)
 
     def without_trained_samples(self, trained: TrainedBatches, total: int) -> EpochOrder:
         """Returns the order without samples that were trained on. ``total``: the number of samples in the data set."""
-        if self.slices_per_batch > 1:
-            slices = self.to_batches(self.slices_per_batch)
-            return EpochOrder([*trained.remaining_batches(slices, len(slices))])
         if self.batch_size is not None and isinstance(self.items, np.ndarray):
             remaining = trained.remaining_samples(self.items, self.batch_size, total, drop_last=self.drop_last)
             return replace(self, items=remaining)
@@ -174,7 +190,8 @@ class ShardedSampler:
     def _iter_shard(self) -> Iterator[Any]:
         epoch, data_shard, leases, skip, before_shuffle, before_batch, counts = self._current_epoch_args
         before_shuffle()
-        sample: Any = None
+        order = self._remaining_order(epoch, data_shard) if data_shard.divides_batches else None
+        sample: Any = None if order is None else _LazyBatchList(order.items, np.arange(2))[0]
         for batch in self._local_batches(epoch, data_shard, leases, skip):
             before_batch()
             if self._loader.batch_sampler is None:
@@ -211,9 +228,7 @@ class ShardedSampler:
         any worker has."""
         sampler: Any = self._loader.batch_sampler
         if data_shard.assign_mode == "round_robin":
-            return data_shard.nominal_length(
-                len(self._loader) * data_shard.slices_per_batch(self._loader_id, epoch), epoch
-            )
+            return data_shard.nominal_length(len(self._loader) * data_shard.num_slices, epoch)
         if not _is_default_sampler(sampler):
             return self.exact_length(epoch, data_shard)
 
@@ -233,9 +248,7 @@ class ShardedSampler:
         """Returns the exact number of batches in the shard ``data_shard`` of the epoch, including skipped ones."""
         order = self._remaining_order(epoch, data_shard)
         if order is None:
-            return data_shard.exact_length(
-                len(self._loader) * data_shard.slices_per_batch(self._loader_id, epoch), epoch
-            )
+            return data_shard.exact_length(len(self._loader) * data_shard.num_slices, epoch)
         return int(
             self._cached(
                 "dealt",
@@ -266,8 +279,8 @@ class ShardedSampler:
             all_sampled = iter_with_isolated_rng(
                 lambda: iter(self._original_sampler), self._shuffle_seed(epoch), *_user_generators(source)
             )
-            if (slices_per_batch := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
-                all_sampled = split_index_batches(all_sampled, slices_per_batch)
+            if data_shard.num_slices > 1:
+                all_sampled = split_index_batches(all_sampled, data_shard.num_slices)
             return islice(shard_stream(all_sampled, data_shard, epoch, None, leases), skip, None)
         if leases is None:
             batches, batch_indices = self._batches_and_owned_positions(order, epoch, data_shard)
@@ -309,20 +322,18 @@ class ShardedSampler:
         trained = data_shard.trained_batch_records(self._loader_id, epoch)
 
         def compute() -> EpochOrder | None:
-            order = self._global_order(epoch)
-            if order is not None:
-                order = replace(order, slices_per_batch=data_shard.slices_per_batch(self._loader_id, epoch))
-            return (
-                None
-                if order is None
-                else reduce(
-                    lambda remaining, record: remaining.without_trained_samples(record, self._dataset_length),
-                    trained,
-                    order,
+            if (order := self._global_order(epoch)) is None:
+                return None
+            batch_size = order.batch_size or 0
+            for record in trained:
+                order = (
+                    order.without_trained_slices(record)
+                    if data_shard.divides_batches
+                    else order.without_trained_samples(record, self._dataset_length)
                 )
-            )
+            return order.divided(batch_size) if data_shard.divides_batches else order
 
-        remaining: EpochOrder | None = self._cached("left", (epoch, trained), compute)
+        remaining: EpochOrder | None = self._cached("left", (epoch, trained, data_shard.divides_batches), compute)
         return remaining
 
     def _global_order(self, epoch: int) -> EpochOrder | None:

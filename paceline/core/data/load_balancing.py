@@ -243,18 +243,17 @@ class BatchSizeTable:
         epoch_id: int,
         global_batch: int,
         workers: Sequence[int],
-        size: int,
+        equal: WorkerBatchSizes,
         *,
         may_differ: bool,
         is_resharded: bool = False,
         lost: Collection[int] = (),
     ) -> WorkerBatchSizes:
-        """Returns each worker's batch size in global batch ``global_batch``. ``size``: the script's batch size. If
-        ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them. ``lost`` workers
-        keep batches of ``size`` for a later sharding: schedules count batches, so their number must not change.
+        """Returns each worker's batch size in global batch ``global_batch``. ``equal``: the sizes without balancing.
+        If ``may_differ`` is False, these are chosen, unless another worker has already chosen others. ``lost`` workers
+        keep them for a later sharding: schedules count batches, so their number must not change.
         """
         words = self._words
-        equal = (size,) * len(workers)
         changes = self.batch_size_changes(epoch_id)
         sizes = next((sizes for first, sizes in reversed(changes) if first <= global_batch), equal)
         if not changes:
@@ -278,17 +277,17 @@ class BatchSizeTable:
         if not (may_differ and period and global_batch % period == 0 and (costs := self.worker_cost_models(present))):
             return sizes
         size_by_worker = dict(zip(workers, sizes, strict=True))
-        must_change = any(size_by_worker.get(worker, size) != size for worker in lost)
+        equal_by_worker = dict(zip(workers, equal, strict=True))
+        must_change = any(size_by_worker.get(worker) != equal_by_worker.get(worker) for worker in lost)
         num_epoch_changes = words[_NUM_ENTRIES] - words[_ENTRIES_BEFORE_EPOCH]
         has_room = len(changes) < MAX_CHANGES_PER_SHARDING and num_epoch_changes < MAX_CHANGES_PER_EPOCH
         num_measurements = sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in present)
         if must_change or (has_room and num_measurements != words[_MEASUREMENTS_USED]):
             words[_MEASUREMENTS_USED] = num_measurements
-            better = balance_batch_sizes(size * len(present), costs)
+            better = balance_batch_sizes(sum(equal_by_worker[worker] for worker in present), costs)
             step_s = predicted_step_time_s([size_by_worker[worker] for worker in present], costs)
             if must_change or step_s > MIN_SPEEDUP * predicted_step_time_s(better, costs):
-                size_by_worker = dict(zip(present, better, strict=True))
-                sizes = tuple(size_by_worker.get(worker, size) for worker in workers)
+                sizes = tuple((equal_by_worker | dict(zip(present, better, strict=True))).values())
                 self._append_size_change(epoch_id, global_batch, sizes)
                 words[_NUM_CHANGES] += 1
         return sizes

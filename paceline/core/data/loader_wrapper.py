@@ -173,7 +173,7 @@ class SampleSharder(BatchSharder):
         for batch in batches:
             samples = counts.popleft() if counts else None
             if leases is None or leases.start_lease():
-                if samples is None or self.sample_counter is not None:
+                if samples is None or (samples and self.sample_counter is not None):
                     samples = (self.sample_counter or count_samples)(batch)
                 else:
                     samples = count_collated_samples(batch, samples)

@@ -1,6 +1,6 @@
-"""Splits each of the script's batches into slices, one for each worker (``--split-batches``).
+"""Splits each of the script's batches into slices, one for each worker (``protocol/batch_split.py``).
 
-If the last batch of an epoch has fewer samples than there are workers, some of its slices are empty.
+If a batch has fewer samples than there are workers, some of its slices are empty.
 """
 
 from __future__ import annotations
@@ -21,17 +21,41 @@ from paceline.errors import ConfigError
 
 def subdivide_batch_bounds(bounds: NDArray[np.int64], num_slices: int) -> NDArray[np.int64]:
     """Splits each batch [bounds[i], bounds[i + 1]) into ``num_slices`` slices, and returns the bounds of all slices."""
-    sizes = np.diff(bounds)
-    check_batch_is_splittable(int(sizes[:-1].min(initial=num_slices)), num_slices)
-    return np.append(bounds[:-1, None] + np.arange(num_slices) * sizes[:, None] // num_slices, bounds[-1])
+    return np.append(bounds[:-1, None] + np.arange(num_slices) * np.diff(bounds)[:, None] // num_slices, bounds[-1])
+
+
+def regroup_untrained_samples(
+    slice_bounds: NDArray[np.int64], num_trained_slices: Sequence[int]
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Returns the positions of the samples that are left after each worker has trained on its first slices, and the
+    bounds of their batches.
+
+    The steps that are left keep their batches. Slices that were missing from earlier steps are spread over these, so the
+    number of steps stays. If batches would grow by more than half, those slices get steps of their own.
+    """
+    num_workers = len(num_trained_slices)
+    sizes = np.diff(slice_bounds).reshape(-1, num_workers)
+    num_steps = min(max(num_trained_slices), len(sizes))
+    is_missing = np.arange(num_steps)[:, None] >= np.array(num_trained_slices)
+    missing = np.flatnonzero(np.repeat(is_missing.ravel(), sizes[:num_steps].ravel()))
+    bounds = slice_bounds[num_steps * num_workers :: num_workers]
+    positions = np.arange(bounds[0], bounds[-1])
+    bounds = bounds - bounds[0]
+    num_batches = len(bounds) - 1
+    if 0 < 2 * len(missing) <= num_batches * sizes.sum(axis=1).max(initial=0):
+        num_added = np.arange(num_batches + 1) * len(missing) // num_batches
+        return np.insert(positions, np.repeat(bounds[1:], np.diff(num_added)), missing), bounds + num_added
+    added_sizes = (sizes[:num_steps] * is_missing).sum(axis=1)
+    return np.append(positions, missing), np.append(bounds, bounds[-1] + np.cumsum(added_sizes[added_sizes > 0]))
+
+
+def even_slice_sizes(size: int, num_slices: int) -> tuple[int, ...]:
+    return tuple(stop - start for start, stop in pairwise(_even_bounds(size, num_slices)))
 
 
 def split_index_batches(batches: Iterable[Sequence[Any]], num_slices: int) -> Iterator[Sequence[Any]]:
     """Splits each batch, a list of samples or of their indices, into ``num_slices`` slices, and yields the slices."""
-    previous_size = num_slices
     for batch in batches:
-        check_batch_is_splittable(previous_size, num_slices)
-        previous_size = len(batch)
         yield from (batch[start:end] for start, end in pairwise(_even_bounds(len(batch), num_slices)))
 
 

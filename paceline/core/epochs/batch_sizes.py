@@ -17,10 +17,12 @@ from paceline.core.data.load_balancing import (
     SizesAndStop,
     cache_per_rebalance_interval,
 )
+from paceline.core.data.split_batches import even_slice_sizes
 from paceline.core.positions.data_position import loader_from_epoch_id, make_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.protocol import messages
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.loader_progress import LoaderTable
 
 _IDLE_INTERVAL_S = 3.0  # while balancing is off, a remote worker spends a round trip on the sizes at most this often
@@ -41,6 +43,7 @@ class BatchSizeBalancer:
     """
 
     def __init__(self, context: ProcessContext, loaders: LoaderTable, *, allows_unequal: Callable[[int], bool]) -> None:
+        self._context = context
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
@@ -78,6 +81,9 @@ class BatchSizeBalancer:
         workers = history.owners_in_sharding(history.first_sharding_id + num_since_join)
         epoch_id = make_epoch_id(loader_id, epoch, sharding_id)
         size = self._loaders[loader_id].batch_size
+        equal = even_slice_sizes(size, len(workers)) if self._are_batches_divided else (size,) * len(workers)
+        if not all(equal):
+            return None
 
         def split_global_batch(global_batch: int) -> SizesAndStop:
             global_batches = self._batch_size_table
@@ -96,13 +102,13 @@ class BatchSizeBalancer:
                     epoch_id,
                     global_batch,
                     workers,
-                    size,
+                    equal,
                     may_differ=allows_unequal,
                     is_resharded=sharding_id > 0,
                     lost=lost,
                 )
                 is_tentative = bool(self._trial_step_times_s) and not (allows_unequal or global_batch)
-                num_idle_steps = self._count_idle_steps(present, size)
+                num_idle_steps = self._count_idle_steps(present, max(equal))
                 stop = global_batches.hold_batch_sizes(
                     epoch_id,
                     global_batch,
@@ -114,7 +120,7 @@ class BatchSizeBalancer:
             if after > before and not is_only_loader:
                 self._channel.send(messages.UserNotice(_TWO_LOADERS_NOTICE))
             elif after > before == 0:
-                self._announce_new_sizes(present, [sizes[workers.index(worker)] for worker in present], size)
+                self._announce_new_sizes(present, [sizes[workers.index(worker)] for worker in present], max(equal))
             return sizes, stop
 
         return split_global_batch
@@ -123,6 +129,10 @@ class BatchSizeBalancer:
     def _is_on(self) -> bool:
         is_requested = self._run_state.is_balance_requested[0] and not self._run_state.needs_equal_batches[0]
         return bool(is_requested) or not self._is_automatic
+
+    @property
+    def _are_batches_divided(self) -> bool:
+        return self._context.batch_split is BatchSplit.DIVIDED
 
     def _count_idle_steps(self, workers: Sequence[int], size: int) -> int:
         costs = self._batch_size_table.worker_cost_models(workers)
@@ -174,7 +184,7 @@ class BatchSizeBalancer:
     # --- messages to the user ---
 
     def request_equal_batches(self) -> None:
-        self._run_state.needs_equal_batches[0] = self._is_automatic
+        self._run_state.needs_equal_batches[0] = self._is_automatic and not self._are_batches_divided
         self._notify_user(
             format_warning(
                 "the model has batch norm, and --balance gives workers batches of unequal size",

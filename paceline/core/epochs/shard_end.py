@@ -113,11 +113,9 @@ class ShardEndWaiter:
         if not (is_early or is_new):
             return
         self._has_asked_for_shard = True
-        job = self._context.job
         with self._context.lock:
             reasons = {
                 "the loader is no plain DataLoader with a length": not can_end_early,
-                "the run has --split-batches": job.split_batches,
                 "the script reads batches ahead, or reads several loaders at once": run_state.loader_keeps_shards[
                     loader
                 ],

@@ -176,6 +176,8 @@ def saved_batch_counts(loader_state: Mapping[str, Any]) -> tuple[int, ...]:
 
 def has_same_sharding(state: Mapping[str, Any], loader_state: Mapping[str, Any], job: Job) -> bool:
     """True if this job divides the epoch among workers in the same way as the run that saved the checkpoint."""
+    if _has_legacy_slices(state, loader_state):
+        return False
     splits_differently = _has_unsplit_last_batches(loader_state) is job.pace.waits_for_all(job.workers)
     if (
         splits_differently
@@ -185,6 +187,10 @@ def has_same_sharding(state: Mapping[str, Any], loader_state: Mapping[str, Any],
     ):
         return False  # some workers may be in the epoch's last batches, which the resumed job splits differently
     return (len(loader_state["done"]), state["assign"]) == (job.workers, job.assign) and not loader_state.get("cuts")
+
+
+def _has_legacy_slices(state: Mapping[str, Any], loader_state: Mapping[str, Any]) -> bool:
+    return bool(state.get("splits") and loader_state.get("before"))
 
 
 def _has_unsplit_last_batches(loader_state: Mapping[str, Any]) -> bool:
@@ -265,6 +271,8 @@ def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[Trai
                 msgspec.structs.replace(batches, is_last_step_unsplit=True, has_legacy_shuffle=True)
                 for batches in trained
             )
+        if _has_legacy_slices(state, loader_state):
+            trained = tuple(msgspec.structs.replace(batches, has_legacy_slices=True) for batches in trained)
         per_loader.append(trained)
     return tuple(per_loader)
 

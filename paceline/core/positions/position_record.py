@@ -57,6 +57,8 @@ class PositionRecord:
         if (num_new := count - self._run_state.shard_counts[index]) > 0:
             position = self.read(loader)
             if epoch_id == make_epoch_id(loader, position.epoch, position.sharding):
+                if position.is_divided:
+                    num_new = max(count - max(self.shard_counts(loader)), 0)
                 self._run_state.shard_counts[index] = count
                 self.write(loader, position._replace(num_trained=position.num_trained + num_new))
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from operator import add
 
 from paceline.core.positions.data_position import epoch_from_epoch_id, make_epoch_id, sharding_from_epoch_id
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.position_record import PositionRecord
 from paceline.core.process.process_context import ProcessContext
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.run_position import EpochProgress, RunPosition, ScheduleSize
 from paceline.protocol.step_units import SchedulePosition
@@ -44,6 +46,7 @@ class RunSchedule:
         leases: Mapping[int, WorkerLeases],
         commit_steps: Callable[[], None],
     ) -> None:
+        self._context = context
         self._run_state = context.run_state
         self._lock = context.lock
         self._job = context.job
@@ -70,7 +73,10 @@ class RunSchedule:
             if position.epoch < epoch or not position.batches_per_step:
                 sharding = sharding_from_epoch_id(self._loaders[loader].position[0])
                 is_in_lockstep = is_static and self._job.pace.is_synchronous
-                self.record.begin_sharding(loader, RunPosition(epoch, sharding, workers, is_in_lockstep))
+                position = RunPosition(epoch, sharding, workers, is_in_lockstep)
+                if self._context.batch_split is BatchSplit.DIVIDED:
+                    position = RunPosition(epoch, sharding, 1, is_divided=True)
+                self.record.begin_sharding(loader, position)
         self.end_shard(loader)
 
     def _read_epoch_start(self, epoch_id: int, *, if_latest: int, otherwise: int) -> None:
@@ -137,7 +143,9 @@ class RunSchedule:
             # A replacement may be in an old shard, and a worker at the epoch's end has none.
             is_current = position.sharding == sharding_from_epoch_id(self._loaders[loader].position[0])
             count = num_workers if self._job.pace.is_synchronous and not loop.size.is_by_length else self._job.workers
-            if is_current and assignment is not None and count != position.batches_per_step:
+            if position.is_divided:
+                num_workers = 1
+            elif is_current and assignment is not None and count != position.batches_per_step:
                 position = position.with_batches_per_step(count, loop.size)
                 self.record.write(loader, position)
         num_included = loop.num_synced
@@ -165,6 +173,8 @@ class RunSchedule:
     def _epoch_length(self, position: RunPosition, size: ScheduleSize) -> int | None:
         if position.is_in_lockstep:  # other assignments may give a worker more than its share of batches
             return size.initial_length if size.is_by_length and self._job.assign != "round_robin" else None
+        if position.is_divided:
+            return size.initial_length
         # Each worker may get a part of the last batch. More batches show that the loader's length is wrong.
         max_batches = (size.initial_length or 0) * self._job.workers + self._run_state.rank_limit
         is_right = position.batches_per_step == self._job.workers and position.num_trained <= max_batches
@@ -186,7 +196,8 @@ class RunSchedule:
         with self._lock:
             self._commit_steps()
             position = self.record.complete_step(loader)
-            position = position._replace(num_leftover=position.num_leftover + num_leftover)
+            combine = max if position.is_divided else add
+            position = position._replace(num_leftover=combine(position.num_leftover, num_leftover))
             self.record.write(loader, position)
             if sharding > position.sharding:
                 self.record.begin_sharding(loader, position._replace(sharding=sharding, is_in_lockstep=False))

@@ -6,7 +6,7 @@ at once with ``--assign lease``, otherwise only if the worker is not replaced. d
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.positions.data_position import (
@@ -18,7 +18,8 @@ from paceline.core.positions.data_position import (
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.position_record import PositionRecord
 from paceline.core.process.process_context import ProcessContext
-from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory, is_at_end_of_shard, needs_reshard
+from paceline.protocol.batch_split import BatchSplit
+from paceline.protocol.sharding import ALL_BATCHES, WORKER_JOINED, ShardingHistory, is_at_end_of_shard, needs_reshard
 from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting, epoch_slot, is_epoch_drained
 
 
@@ -32,6 +33,7 @@ class DeadWorkerReconciler:
         stores: Sequence[DistOptimizer],
         leases: Mapping[int, WorkerLeases],
     ) -> None:
+        self._context = context
         self._run_state = context.run_state
         self._dist_optimizers = dist_optimizers
         self._store_optimizers = stores
@@ -71,6 +73,8 @@ class DeadWorkerReconciler:
                 self.commit_data_position(worker, dist_optimizer.memory.data_position(worker))
             for leases in self._leases_by_loader.values():
                 leases.return_batches(worker, include_read=True)
+            for loader, epoch, _ in self._find_unfinished_shards(worker):
+                self._end_divided_shards(loader, epoch)
             run_state.participant_tracker.leave_barrier(worker)
             run_state.leftover_holds[worker] = 0
             run_state.sharding_before_state_request[worker] = 0
@@ -205,14 +209,27 @@ class DeadWorkerReconciler:
     def _release_shard(self, worker: int) -> None:
         """Records how many batches of its shard a worker has trained on. Called if the worker is not replaced."""
         run_state = self._run_state
+        for loader, epoch, history in self._find_unfinished_shards(worker):
+            done = num_trained_batches(
+                run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_sharding_id)
+            )
+            run_state.sharding_state.exclude_worker(loader, epoch, worker, done)
+            run_state.sharding_state.request_reshard(loader, epoch)
+            self._end_divided_shards(loader, epoch)
+
+    def _find_unfinished_shards(self, worker: int) -> Iterator[tuple[int, int, ShardingHistory]]:
+        run_state = self._run_state
         for loader, epoch in run_state.sharding_state.stored_epochs():
             history = run_state.sharding_state.sharding_history(loader, epoch)
             if history is not None and history.has_shard(worker) and run_state.finished_epochs(loader)[worker] <= epoch:
-                done = num_trained_batches(
-                    run_state.data_positions, worker, make_epoch_id(loader, epoch, history.latest_sharding_id)
-                )
-                run_state.sharding_state.exclude_worker(loader, epoch, worker, done)
-                run_state.sharding_state.request_reshard(loader, epoch)
+                yield loader, epoch, history
+
+    def _end_divided_shards(self, loader: int, epoch: int) -> None:
+        """Makes the other workers end their shards as for a join, if their steps would lack a slice of each batch."""
+        shardings = self._run_state.sharding_state
+        may_end_early = shardings.has_room_for_join(loader, epoch) and not self._run_state.loader_keeps_shards[loader]
+        if self._context.batch_split is BatchSplit.DIVIDED and may_end_early:
+            shardings.request_reshard(loader, epoch, WORKER_JOINED)
 
     def reshard_or_end_epoch(self, loader: int, epoch: int, sharding: int) -> bool | Waiting:
         """Decides what follows once the workers have read their shards. Returns True if a lost worker's batches are

@@ -41,7 +41,7 @@ def make_sizes_fn(table: BatchSizeTable, ranks: Sequence[int], size: int, reques
 
     def choose_sizes(global_batch: int) -> SizesAndStop:
         requests.append(global_batch)
-        sizes = table.choose_batch_sizes(7, global_batch, ranks, size, may_differ=True)
+        sizes = table.choose_batch_sizes(7, global_batch, ranks, (size,) * len(ranks), may_differ=True)
         return sizes, table.hold_batch_sizes(7, global_batch, ranks)
 
     return cache_per_rebalance_interval(choose_sizes)
@@ -75,7 +75,7 @@ def simulate_balancing(
     """Returns the sizes of 500 windows. Worker 1 is ``slower(window)`` times slower than its cost says."""
     meters, seen = [BatchCostEstimator() for _ in costs], list[WorkerBatchSizes]()
     for window in range(500):
-        seen.append(windows.choose_batch_sizes(1, window, range(len(costs)), 64, may_differ=True))
+        seen.append(windows.choose_batch_sizes(1, window, range(len(costs)), (64,) * len(costs), may_differ=True))
         for worker, size in enumerate(seen[-1]):
             busy_s = costs[worker].time_s(size) * (slower(window) if worker == 1 else 1.0)
             if (cost := meters[worker].add_step_time(busy_s, size, 9.0 * window)) is not None:
@@ -181,14 +181,14 @@ def test_trained_plus_remaining_equals_epoch(samples: int, size: int, done: list
 
 def test_split_sizes_persist_across_epochs_and_reset_on_resize() -> None:
     windows = make_batch_size_table(3)
-    assert windows.choose_batch_sizes(5, 0, (0, 1), 8, may_differ=True) == (8, 8)
+    assert windows.choose_batch_sizes(5, 0, (0, 1), (8, 8), may_differ=True) == (8, 8)
     windows.record_cost_model(0, BatchCostModel(0.0, 1.0), 1)
     windows.record_cost_model(1, BatchCostModel(0.0, 3.0), 1)
-    assert windows.choose_batch_sizes(5, 1, (0, 1), 8, may_differ=False) == (8, 8)
-    assert windows.choose_batch_sizes(5, 2, (0, 1), 8, may_differ=True) == (12, 4)
-    assert windows.choose_batch_sizes(5, 1, (0, 1), 8, may_differ=True) == (8, 8)  # read again by a replaced worker
-    assert windows.choose_batch_sizes(4, 0, (0, 1), 8, may_differ=True) == (12, 4)
-    assert windows.choose_batch_sizes(3, 0, (0, 1, 2), 8, may_differ=True) == (8, 8, 8)
+    assert windows.choose_batch_sizes(5, 1, (0, 1), (8, 8), may_differ=False) == (8, 8)
+    assert windows.choose_batch_sizes(5, 2, (0, 1), (8, 8), may_differ=True) == (12, 4)
+    assert windows.choose_batch_sizes(5, 1, (0, 1), (8, 8), may_differ=True) == (8, 8)  # read again by a replaced worker
+    assert windows.choose_batch_sizes(4, 0, (0, 1), (8, 8), may_differ=True) == (12, 4)
+    assert windows.choose_batch_sizes(3, 0, (0, 1, 2), (8, 8, 8), may_differ=True) == (8, 8, 8)
 
 
 def test_meter_follows_three_long_steps() -> None:
