@@ -12,7 +12,7 @@ every worker in the run waits there or has finished the epoch, a worker decides 
 
 A worker that joins within an epoch may request a sharding. The others then end their shards early, each after a step,
 and the next sharding divides all that is left among the workers that wait at the end of their shards. If the
-workers divide each batch, a death or a departure requests such a sharding too, since all later steps would lack a slice.
+workers divide each batch, a death or a departure requests such a sharding too: all later steps would lack a slice.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.extensions.federated.privacy import OpacusSecretSeeder
+from paceline.extensions.first_step.batch_split_check import BatchSplitCheck
 from paceline.extensions.first_step.gradient_checks import GradientCheckExtension
 from paceline.extensions.first_step.input_reporter import create_input_reporters
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
@@ -40,7 +41,8 @@ class ExtensionRegistry:
         self._wrapped_loaders = weakref.WeakSet[BatchSharder]()
         self.parties: WorkerPartyClients | None = None
         worker.extensions += create_input_reporters(worker.runtime)
-        worker.extensions += [OpacusSecretSeeder(worker), GradientCheckExtension(worker, models, notify_user)]
+        worker.extensions += [OpacusSecretSeeder(worker), BatchSplitCheck(worker, models)]
+        worker.extensions.append(GradientCheckExtension(worker, models, notify_user))
         if worker.job.is_trial:
             from paceline.run.trial_meter import TrialMeter
 

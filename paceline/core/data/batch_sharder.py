@@ -239,15 +239,18 @@ class BatchSharder(WorkerLoader):
             )
         return reader.iter_shard(None)
 
-    def _make_evaluation_reader(self) -> BatchSharder:
-        assert self.make_second_reader is not None
-        reader = self.make_second_reader()
+    def _open_second_reader(self) -> BatchSharder:
+        reader = super()._open_second_reader()
         assert isinstance(reader, BatchSharder)
+        reader._data_shard = self._data_shard
+        return reader
+
+    def _make_evaluation_reader(self) -> BatchSharder:
+        reader = self._open_second_reader()
         # Unlike the open epoch, the evaluation includes the samples that are already trained on.
         reader._data_shard = replace(self._data_shard, trained_before_resume=(), balanced_batch_sizes=None)
         reader.make_second_reader = self.make_second_reader
         reader.length_calls = self.length_calls
-        reader._is_dummy_loop = True
         reader._is_iterating = True
         return reader
 

@@ -384,10 +384,13 @@ class WorkerLoader(ABC):
     def _read_uncounted(self, skip: int) -> Iterator[CountedBatch]:
         """Reads batches without disturbing an open epoch: uses a second reader, which neither writes to the stream log
         nor advances the data position."""
+        return self._open_second_reader().iter_shard(None, skip)
+
+    def _open_second_reader(self) -> WorkerLoader:
         assert self.make_second_reader is not None
         reader = self.make_second_reader()
         reader._is_dummy_loop = True
-        return reader.iter_shard(None, skip)
+        return reader
 
     def _read_inner_evaluation(self) -> Iterator[CountedBatch]:
         """Yields this worker's batches of an evaluation on a loader whose training epoch is open."""

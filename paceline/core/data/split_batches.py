@@ -30,8 +30,8 @@ def regroup_untrained_samples(
     """Returns the positions of the samples that are left after each worker has trained on its first slices, and the
     bounds of their batches.
 
-    The steps that are left keep their batches. Slices that were missing from earlier steps are spread over these, so the
-    number of steps stays. If batches would grow by more than half, those slices get steps of their own.
+    The steps that are left keep their batches. Slices that were missing from earlier steps are spread over these, so
+    the number of steps stays. If batches would grow by more than half, those slices get steps of their own.
     """
     num_workers = len(num_trained_slices)
     sizes = np.diff(slice_bounds).reshape(-1, num_workers)

@@ -66,18 +66,22 @@ class RunSchedule:
         if not self._loops.keys() - {loader}:
             self._read_epoch_start(make_epoch_id(loader, epoch), if_latest=_START, otherwise=_END)
         self._loops[loader] = _Loop(size, self.epoch_start)
-        workers = self._job.workers
-        is_static = loader not in self._leases and self._count_workers(loader) == workers
+        count = self._initial_batches_per_step(size)
+        is_static = loader not in self._leases and self._count_workers(loader) == count == self._job.workers
         with self._lock:
             position = self.record.read(loader)
             if position.epoch < epoch or not position.batches_per_step:
                 sharding = sharding_from_epoch_id(self._loaders[loader].position[0])
                 is_in_lockstep = is_static and self._job.pace.is_synchronous
-                position = RunPosition(epoch, sharding, workers, is_in_lockstep)
+                position = RunPosition(epoch, sharding, count, is_in_lockstep)
                 if self._context.batch_split is BatchSplit.DIVIDED:
                     position = RunPosition(epoch, sharding, 1, is_divided=True)
                 self.record.begin_sharding(loader, position)
         self.end_shard(loader)
+
+    def _initial_batches_per_step(self, size: ScheduleSize) -> int:
+        """Returns how many of the workers' whole batches make one step of the schedule."""
+        return 1 if size.is_undivided else self._job.workers
 
     def _read_epoch_start(self, epoch_id: int, *, if_latest: int, otherwise: int) -> None:
         bounds = self._run_state.schedule_bounds
@@ -142,7 +146,8 @@ class RunSchedule:
             num_own = shard_counts[self._rank]
             # A replacement may be in an old shard, and a worker at the epoch's end has none.
             is_current = position.sharding == sharding_from_epoch_id(self._loaders[loader].position[0])
-            count = num_workers if self._job.pace.is_synchronous and not loop.size.is_by_length else self._job.workers
+            follows_steps = self._job.pace.is_synchronous and not loop.size.is_by_length
+            count = num_workers if follows_steps else self._initial_batches_per_step(loop.size)
             if position.is_divided:
                 num_workers = 1
             elif is_current and assignment is not None and count != position.batches_per_step:
@@ -176,8 +181,9 @@ class RunSchedule:
         if position.is_divided:
             return size.initial_length
         # Each worker may get a part of the last batch. More batches show that the loader's length is wrong.
-        max_batches = (size.initial_length or 0) * self._job.workers + self._run_state.rank_limit
-        is_right = position.batches_per_step == self._job.workers and position.num_trained <= max_batches
+        count = self._initial_batches_per_step(size)
+        max_batches = (size.initial_length or 0) * count + self._run_state.rank_limit
+        is_right = position.batches_per_step == count and position.num_trained <= max_batches
         return size.initial_length if is_right else None
 
     def _with_started_leases(self, loader: int, run: EpochProgress) -> EpochProgress:

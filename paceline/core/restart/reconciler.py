@@ -73,8 +73,9 @@ class DeadWorkerReconciler:
                 self.commit_data_position(worker, dist_optimizer.memory.data_position(worker))
             for leases in self._leases_by_loader.values():
                 leases.return_batches(worker, include_read=True)
-            for loader, epoch, _ in self._find_unfinished_shards(worker):
-                self._end_divided_shards(loader, epoch)
+            for loader, epoch, history in self._find_unfinished_shards(worker):
+                if len(history.owners_in_sharding(history.latest_sharding_id)) > 1:
+                    self._end_divided_shards(loader, epoch)
             run_state.participant_tracker.leave_barrier(worker)
             run_state.leftover_holds[worker] = 0
             run_state.sharding_before_state_request[worker] = 0

@@ -7,6 +7,7 @@ import re
 from msgspec.structs import replace
 
 from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.messages import ProcessFailed
 
 _NO_PROCESS_GROUP_TEXT = "Default process group has not been initialized"
@@ -48,8 +49,9 @@ def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFai
     if size is None:
         return failure
     prefix = f"this batch had {progress.current_batch_size} samples, not {size}: "
-    if job.split_batches:
-        return replace(failure, why=f"{prefix}--split-batches divides each", fix="len(inputs) in place of a fixed size")
+    if runtime.context.batch_split is BatchSplit.DIVIDED:
+        why = f"{prefix}the workers divide each batch"
+        return replace(failure, why=why, fix="len(inputs) in place of a fixed size")
     recipients = "a step's batches" if job.batches_per_step else "the workers"
     return replace(
         failure,

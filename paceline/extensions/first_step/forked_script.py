@@ -73,22 +73,6 @@ class IsolatedWorker(Worker):
         exit_fork_with_reason("the script ended without an optimizer step")
 
 
-class IsolatedRuntime(LocalRuntime):
-    """Replaces ``LocalRuntime``, the worker's link to the run, in a forked copy: its calls do nothing or exit."""
-
-    def barrier(self) -> None: ...
-
-    def agree_to_stop(self, num_local_steps: int) -> bool:
-        return False
-
-    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> NoReturn:
-        _exit_on_collective()
-
-    def on_zero_grad(self, index: int, current_batch: bool) -> None: ...
-
-    def broadcast_loaded_optim_state(self, index: int) -> None: ...
-
-
 class ForkGradientRecorder:
     """Records the gradients that the script computes in a forked copy, and sends them through the pipe
     ``result_fd``."""
@@ -107,8 +91,6 @@ class ForkGradientRecorder:
         batch that the script gets after its first step; None to exit at that step. ``fingerprint``: a hash of the first
         batch.
         """
-        runtime = worker.runtime
-        assert isinstance(runtime, LocalRuntime), "only workers beside the coordinator are copied"
         self._dist_optimizers = worker.dist_optimizers
         self._result_fd = result_fd
         self._make_second_batch = make_second_batch
@@ -145,14 +127,8 @@ class ForkGradientRecorder:
             vars(layer)["train"] = lambda mode=True: None
         seed_all(0)
         worker.__class__ = IsolatedWorker
-        runtime.__class__ = IsolatedRuntime
-        vars(runtime)["log"] = _do_nothing  # an instance attribute, which the class cannot override
         vars(worker)["gradient_recorder"] = self
-        for (
-            store
-        ) in runtime.components.stores:  # the fork must not touch ``run.store`` memory, which real workers share
-            vars(store).update(push=_do_nothing, pull=_do_nothing, wait_until_applied=_do_nothing)
-        vars(runtime.components.collectives)["allocate_shared"] = _exit_on_collective
+        _isolate_runtime(worker)
         _disable_amp_and_compile(self._record_if_loss_is_divided)
 
     def feed_batches(self, batches: Iterator[tuple[Any, float]]) -> Iterator[Any]:
@@ -325,6 +301,20 @@ def decode_last_sketch(data: bytes) -> GradientSketch | None:
         sketch = msgspec.msgpack.decode(data[8:end], type=GradientSketch)
         data = data[end:]
     return sketch
+
+
+def _isolate_runtime(worker: Worker) -> None:
+    """Makes the calls of the worker's link to the run do nothing, or end this forked copy."""
+    runtime = worker.runtime
+    ignored = ("barrier", "log", "on_zero_grad", "broadcast_loaded_optim_state", "stop_if_requested")
+    vars(runtime).update(dict.fromkeys(ignored, _do_nothing), broadcast=_exit_on_collective)
+    if isinstance(runtime, LocalRuntime):
+        for store in runtime.components.stores:
+            vars(store).update(push=_do_nothing, pull=_do_nothing, wait_until_applied=_do_nothing)
+        vars(runtime.components.collectives)["allocate_shared"] = _exit_on_collective
+    else:  # backward would begin to send the gradients
+        for dist_optimizer in worker.dist_optimizers:
+            dist_optimizer.remove_hooks()
 
 
 def _do_nothing(*_: Any) -> None: ...

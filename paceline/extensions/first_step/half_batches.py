@@ -40,7 +40,7 @@ class SampleSelection:
     ``should_repeat_samples``: True to repeat each sample of a half, for scripts that need a fixed batch size.
     ``is_reseeded``: True to give the script other random numbers than the other copies get.
     ``use_one_sample_per_half``: True to fill each half with one sample. ``should_sort_by_length``: True to put short
-    samples into one half and long ones into the other.
+    samples into one half and long ones into the other. ``max_batch_size``: limits the whole batch; 0 for no limit.
     """
 
     subset: str = WHOLE_BATCH
@@ -49,6 +49,7 @@ class SampleSelection:
     is_reseeded: bool = False
     use_one_sample_per_half: bool = False
     should_sort_by_length: bool = False
+    max_batch_size: int = 0
 
     def select_indices(self, sort_keys: Sequence[list[float]], size: int) -> list[int]:
         """Returns the indices of the selected samples, for batch size ``size``. ``sort_keys``: each sample's sort
@@ -56,7 +57,7 @@ class SampleSelection:
         sorted_rows = sorted(range(len(sort_keys)), key=sort_keys.__getitem__) if self.is_sorted else list(range(size))
         if self.should_sort_by_length:
             sorted_rows = sorted(range(len(sort_keys)), key=lambda row: sort_keys[row][-1])
-        half = max(1, size // 2)
+        half = max(1, min(size, self.max_batch_size or size) // 2)
         repeats = 1 + self.should_repeat_samples
         first = sorted_rows[:half]
         second = sorted_rows[-half:]

@@ -186,7 +186,10 @@ def test_split_sizes_persist_across_epochs_and_reset_on_resize() -> None:
     windows.record_cost_model(1, BatchCostModel(0.0, 3.0), 1)
     assert windows.choose_batch_sizes(5, 1, (0, 1), (8, 8), may_differ=False) == (8, 8)
     assert windows.choose_batch_sizes(5, 2, (0, 1), (8, 8), may_differ=True) == (12, 4)
-    assert windows.choose_batch_sizes(5, 1, (0, 1), (8, 8), may_differ=True) == (8, 8)  # read again by a replaced worker
+    assert windows.choose_batch_sizes(5, 1, (0, 1), (8, 8), may_differ=True) == (
+        8,
+        8,
+    )  # read again by a replaced worker
     assert windows.choose_batch_sizes(4, 0, (0, 1), (8, 8), may_differ=True) == (12, 4)
     assert windows.choose_batch_sizes(3, 0, (0, 1, 2), (8, 8, 8), may_differ=True) == (8, 8, 8)
 
