@@ -67,3 +67,12 @@ def test_workers_take_turns_in_evaluation_with_batches_of_one() -> None:
         return run.sum(sum(len(x) for x, _ in run.wrap(DataLoader(DATA, 1))))
 
     assert run_job(body, workers=2, split_batches=True) == [len(DATA)] * 2
+
+
+def test_evaluation_counts_no_dummy_sample() -> None:
+    def body(run: Any) -> float:
+        loader = run.wrap(DataLoader(DATA, 7))  # the last batch has one sample
+        with torch.no_grad():
+            return run.sum(sum(len(x) for x, _ in loader))
+
+    assert run_job(body, workers=2, split_batches=True) == [len(DATA)] * 2
