@@ -202,6 +202,16 @@ REMOTE_FILES = Patch(
     when=_ON_SEVERAL_MACHINES,
     why="a file is copied when the script reads it, and saved files reach the other workers after a barrier",
 )
+PRIVATE_FILES = Patch(
+    *_in_each("builtins io", "open"),
+    *_in_each("torch torch.jit", "load save"),
+    *_in_each("safetensors.torch safetensors.numpy safetensors", "safe_open serialize_file"),
+    *_in_each("numpy", "savetxt loadtxt"),
+    *_in_each("os", "stat mkdir rmdir remove unlink rename replace link symlink"),
+    *_in_each("shutil", "rmtree copymode copystat"),
+    when="from `paceline.wrap` on, if the run can have several workers",
+    why="only the main worker changes the script's files; the others write and read private copies",
+)
 SETUP_END = Patch(
     "torch:save",
     "safetensors.torch:serialize_file",
@@ -382,8 +392,8 @@ LISTED_OPTIMIZERS = Patch(
 OBSERVED_BACKWARD = Patch(
     "torch:Tensor.backward",
     *_in_each("torch.amp.grad_scaler", "GradScaler.scale GradScaler._unscale_grads_"),
-    when=_IN_UNCHANGED_SCRIPTS,
-    why="the loss is recorded for a replay, and a gradient overflow on one rank counts for all ranks",
+    when="in each worker of an unchanged script, and from `paceline.wrap` on",
+    why="the loss is shown and recorded for a replay, and a gradient overflow on one rank counts for all ranks",
 )
 OBSERVED_EVALUATIONS = Patch(
     *_in_each("torch.nn", "Module.train Module.state_dict"),
