@@ -135,6 +135,7 @@ class ScriptLoader:
     is_leased: bool = False  # True if the worker must reserve each batch before it reads it
     initial_length: int | None = None  # the loader's length with the run's initial workers, if it has one
     is_initial_length_read: bool = False  # True if the script has called ``len(loader)`` before training
+    undivided_length: int | None = None  # the loader's length before ``wrap``, if the schedule is sized by it
     num_batches_to_skip: int = 0  # batches that this worker trained on before it was restarted
     was_left_before_restart: bool = False  # by ``break``, while other workers were still in this epoch
     grad_version_at_start: int = 0

@@ -19,7 +19,6 @@ from paceline.core.advice.unwrapped_optimizers import UnwrappedOptimizerFinder
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.epoch_hashes import params_fingerprint
-from paceline.core.schedules import schedulers
 from paceline.core.steps.worker_progress import ShardEvaluationRecord, WorkerProgress
 from paceline.errors import format_warning
 
@@ -106,9 +105,6 @@ class UnwrappedCheck:
         self._models_with_param_hashes: list[tuple[nn.Module, list[int]]] = []
         sees_steps = context is not None and context.rank == 0 and context.job.workers > 1
         self._unwrapped_optimizer_finder = UnwrappedOptimizerFinder() if sees_steps else None
-        self._has_wrapped_loader = False  # True once the script has wrapped a loader
-        # ``id`` of each scheduler that was created before the first loader was wrapped.
-        self._pre_wrap_scheduler_ids: set[int] = set()
         self.lr_schedule_check = LrScheduleLengthCheck()
         self._steps_at_last_lr_check = 0  # ``progress.num_worker_steps`` at the last check
         self._has_overlong_lr_schedule = False  # True once the rates have shown a schedule that is too long
@@ -130,12 +126,6 @@ class UnwrappedCheck:
         self._models_with_param_hashes.append(
             (model, [params_fingerprint([parameter]) for _, parameter in _local_parameters(model)])
         )
-
-    def record_pre_wrap_schedulers(self, dist_optimizers: Sequence[Any]) -> None:
-        """Notes which schedulers exist before the first loader is wrapped."""
-        if not self._has_wrapped_loader:
-            self._pre_wrap_scheduler_ids = set(map(id, schedulers.find_schedulers(dist_optimizers)))
-        self._has_wrapped_loader = True
 
     def find_new_warnings(
         self,
@@ -163,7 +153,6 @@ class UnwrappedCheck:
             warnings = [] if self._has_warned_of_optimizer else of_optimizers
             self._has_warned_of_optimizer |= bool(of_optimizers)
             warnings += self._unwrapped_loader_warnings(num_loaders, progress)
-            warnings += self._pre_wrap_scheduler_warnings(dist_optimizers, progress)
         if not is_stopped:
             warnings += self._overlong_lr_schedule_warnings(dist_optimizers, progress, at_end=at_end)
         if progress.num_worker_steps > self._steps_at_last_shard_loop_check and not (has_reader_thread or at_end):
@@ -257,7 +246,7 @@ class UnwrappedCheck:
             lr = dist_optimizers[0].optimizer.param_groups[0].get("lr")
             self.lr_schedule_check.record_lr(lr, batch=progress.num_batches_read, step=progress.step_number)
         what = self.lr_schedule_check.describe_overlong_schedule(epochs=progress.num_finished_epochs, has_ended=at_end)
-        if not what or self._has_overlong_lr_schedule or self._pre_wrap_scheduler_warnings(dist_optimizers, progress):
+        if not what or self._has_overlong_lr_schedule:
             return []
         self._has_overlong_lr_schedule = True
         return [_overlong_lr_schedule_warning(what, cause)]
@@ -271,38 +260,6 @@ class UnwrappedCheck:
         what = self.lr_schedule_check.describe_overlong_schedule(epochs=epochs, has_ended=at_end)
         self._has_overlong_lr_schedule = bool(what)
         return what and _overlong_lr_schedule_warning(what, cause)
-
-    def _pre_wrap_scheduler_warnings(self, dist_optimizers: Sequence[Any], progress: WorkerProgress) -> list[str]:
-        """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
-        if not (cause := self._fewer_steps_reason()):
-            return []
-        step_counts = [progress.num_worker_steps]
-        if self._context is not None and self._context.job.assign == "lease":
-            # With ``--assign lease``, a scheduler's step count follows the batches of all workers, not only this
-            # worker's.
-            step_counts.append(step_counts[0] // self._context.job.workers)
-        # Warn only about the latest scheduler, the last in this list: with nesting (SequentialLR), it is the outer one.
-        early = [
-            scheduler
-            for scheduler in schedulers.find_schedulers(dist_optimizers)
-            if id(scheduler) in self._pre_wrap_scheduler_ids
-        ]
-        names = [
-            type(scheduler).__name__
-            for scheduler in early
-            if any(scheduler.last_epoch >= steps - 1 > progress.num_finished_epochs for steps in step_counts)
-        ]
-        return [
-            format_warning(
-                f"the {name} was created before run.wrap, and the script steps it after every batch",
-                why=f"{cause}, so len(loader) is smaller after run.wrap, and a schedule "
-                "of the length before does not reach its end",
-                fix="if its length comes from len(loader): paceline run --split-batches, which keeps len(loader); or "
-                f"create it later: model, optimizer, loader = run.wrap(model, optimizer, loader); "
-                f"scheduler = run.wrap({name}(...))",
-            )
-            for name in names[-1:]
-        ]
 
     def unwrapped_optimizer_warnings(self, dist_optimizers: Sequence[Any]) -> list[str]:
         """Returns warnings about models whose parameters were trained without a wrapped optimizer."""

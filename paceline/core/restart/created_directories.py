@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import tempfile
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,18 +13,22 @@ from typing import Any
 
 from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_called_by_script
+from paceline.core.restart.one_process_script import saves_same_files
 
 DIRECTORY_LIST_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
+_START_SLACK_S = 1.0  # another worker may have started earlier
 # Prefixes of the names that libraries create in the temporary directory.
 _TEMPORARY_PREFIXES = ("tmp", "pymp-", "torchinductor")
 
 
 class CreatedDirectories:
-    """Patches ``os.mkdir`` to record new directories. ``created_before_restart``: the directories that the run created
-    before this process began."""
+    """Patches ``os.mkdir`` to record new directories, and to let all workers of a script for one process make the same.
+    ``created_before_restart``: the directories that the run created before this process began."""
 
     def __init__(self, directory: Path) -> None:
         self._list_file_path = os.path.abspath(directory / DIRECTORY_LIST_FILE)
+        self._start_s = time.time() - _START_SLACK_S
+        self._tried_directories = set[str]()
         self.created_before_restart = set[str]()
         with suppress(OSError):
             self.created_before_restart = set(
@@ -34,9 +39,21 @@ class CreatedDirectories:
     def _mkdir_and_record(
         self, mkdir: Callable[..., None], path: Any, mode: int = 0o777, *, dir_fd: int | None = None
     ) -> None:
-        mkdir(path, mode, dir_fd=dir_fd)
+        try:
+            mkdir(path, mode, dir_fd=dir_fd)
+        except FileExistsError:
+            if dir_fd is None and self._is_made_by_other_worker(os.path.realpath(os.fsdecode(path))):
+                return
+            raise
         if dir_fd is None and is_called_by_script():
             self._record_directory(os.path.realpath(os.fsdecode(path)))
+
+    def _is_made_by_other_worker(self, directory: str) -> bool:
+        """True at most once for each directory."""
+        is_first_try = directory not in self._tried_directories
+        self._tried_directories.add(directory)
+        is_new = os.path.isdir(directory) and os.path.getctime(directory) >= self._start_s
+        return is_first_try and is_new and not is_cache_path(directory) and saves_same_files()
 
     def try_claim_for_this_run(self, directory: str) -> bool:
         """True if an existing directory belongs to this run. If no directories were recorded before the restart (as in
@@ -47,6 +64,7 @@ class CreatedDirectories:
 
     def _record_directory(self, directory: str) -> None:
         if not is_cache_path(directory):
+            self._tried_directories.add(directory)
             # Avoid the patched ``open``, which would track this file as a log. Ignore errors: the run's directory may
             # be on another host.
             with suppress(OSError), io.FileIO(self._list_file_path, "a") as file:

@@ -99,5 +99,5 @@ def _sum_group_lrs(scheduler: LRScheduler) -> float:
 def _integer_arguments(scheduler: LRScheduler) -> list[object]:
     """Returns the lengths and milestones, also of nested schedulers."""
     items = [item for each in schedulers.with_nested(scheduler) for item in vars(each).items()]
-    items = [(name, value) for name, value in items if name not in ("last_epoch", "_step_count", "T_cur", "T_i")]
+    items = [(name, value) for name, value in items if name not in schedulers.COUNTERS]
     return [value for name, value in items if type(value) is int or name.endswith("milestones")]

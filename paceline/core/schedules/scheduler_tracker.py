@@ -89,11 +89,15 @@ class SchedulerTracker:
         newest_id = schedulers.newest_scheduler_id()
         self._newest_id_before_training = self._newest_id_before_training if has_stepped else newest_id
         is_by_length = record.is_initial_length_read and newest_id <= self._newest_id_before_training
-        self._sizes[loader] = ScheduleSize(record.initial_length, is_by_length)
-        if is_by_length and is_training and not self._size.length and (found := self._find_schedulers()):
-            self._size = SchedulerSize(record.initial_length or 0)
+        size = ScheduleSize(record.initial_length, is_by_length)
+        if record.undivided_length:
+            size = ScheduleSize(record.undivided_length, is_by_length=True, is_undivided=True)
+        self._sizes[loader] = size
+        is_first = is_training and not self._size.length and newest_id <= self._newest_id_before_training
+        if size.is_by_length and is_first and (found := self._find_schedulers()):
+            self._size = SchedulerSize(size.initial_length or 0)
             self._resizer = ScheduleResizer(found, loader, self._size.length, listener)
-        return self._sizes[loader]
+        return size
 
     def _find_schedulers(self) -> list[LRScheduler]:
         return self._script_schedulers.find(self._runtime.dist_optimizers)

@@ -33,6 +33,7 @@ class HasOptimizer(Protocol):
 
 
 T = TypeVar("T")
+COUNTERS = ("last_epoch", "_step_count", "T_cur", "T_i")  # the integer attributes that a scheduler's steps change
 
 
 class SchedulerMap(MutableMapping[LRScheduler, T]):

@@ -21,6 +21,7 @@ from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.patches import patch_list
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.created_directories import DIRECTORY_LIST_FILE
+from paceline.core.restart.one_process_script import saves_same_files
 from paceline.protocol import messages
 from paceline.system.file_io import replace_file
 
@@ -58,7 +59,7 @@ class FileWriteTracker:
 
     def report_torch_save(self, path: str, temp_path: str) -> None:
         """Reports a checksum of what ``torch.save`` wrote to ``temp_path``, which is about to replace ``path``."""
-        if self._may_send:
+        if self._may_send and not saves_same_files():
             with suppress(zipfile.BadZipFile, OSError, ChannelClosedError), zipfile.ZipFile(temp_path) as archive:
                 # Uses the zip file's CRCs, so no tensor is read.
                 checksum = hash(tuple(member.CRC for member in archive.infolist()))
@@ -82,6 +83,8 @@ class FileWriteTracker:
             or directory is None
             or any(p.startswith(".") for p in Path(path).relative_to(directory).parts)
         ):
+            return
+        if saves_same_files() and not is_directory:
             return
         self._reported_paths.add(path)
         with suppress(ChannelClosedError):
