@@ -17,6 +17,8 @@ class ScheduleSize(NamedTuple):
     # True if the script has read that length, and created its schedulers, before training. N then stays the initial
     # number of workers. Otherwise it is their current number, so that the schedule follows the steps.
     is_by_length: bool = False
+    # True if the schedule is sized by the undivided loader. ``initial_length`` is then that loader's, and N is 1.
+    is_undivided: bool = False
 
 
 class RunPosition(NamedTuple):
@@ -32,6 +34,8 @@ class RunPosition(NamedTuple):
     num_trained: int = 0
     num_leftover: int = 0  # batches that followed the last step of their shard
     batch_offset: int = 0  # keeps the position where it was when N changed
+    # True if the workers divide each batch. Then N is 1, and a batch counts once the first of its slices does.
+    is_divided: bool = False
 
     @property
     def num_batches(self) -> int:
