@@ -54,6 +54,29 @@ def find_exit_variables() -> set[str]:
     return {name for loop in _open_loops() if isinstance(loop, ast.For) for name in _names_that_end_loop(loop)}
 
 
+def find_early_stopping_variables() -> set[str]:
+    """Returns the names with which the open loops may stop early, such as ``bad_epochs``, ``best_loss`` or ``stopper``.
+    Leaves out plain counters, which a loop changes in every iteration."""
+    return {name for loop in _open_loops() for name in _early_stopping_names(loop)}
+
+
+@cache
+def _early_stopping_names(loop: ast.While | ast.For) -> frozenset[str]:
+    names = set(_names_that_end_loop(loop))
+    statements = [node for node in ast.walk(loop) if isinstance(node, ast.stmt)]
+    for branch in (each for each in statements if isinstance(each, ast.If)):
+        if not names.isdisjoint(_names_in(branch, ast.Store)):
+            names |= _names_in(branch.test, ast.Load)
+    bodies = (each.body for each in statements if isinstance(each, ast.For | ast.While))
+    counters = [each for body in bodies for each in body if isinstance(each, ast.AugAssign)]
+    targets = [each.target for each in statements if isinstance(each, ast.For)]
+    return frozenset(names.difference(["self"], *(_names_in(each, ast.Store) for each in (*counters, *targets))))
+
+
+def _names_in(tree: ast.AST, context: type[ast.expr_context]) -> set[str]:
+    return {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context)}
+
+
 def can_loops_end_early() -> bool:
     """True if the script is in a loop that a condition on its variables ends."""
     return any(map(_names_that_end_loop, _open_loops()))

@@ -12,7 +12,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from paceline.core.interpreter.iterator_positions import iterator_position, set_iterator_position
-from paceline.core.interpreter.loop_counters import find_exit_variables
+from paceline.core.interpreter.loop_counters import find_early_stopping_variables, find_exit_variables
 from paceline.core.interpreter.loop_positions import find_epoch_counters
 from paceline.core.variables import value_nodes
 from paceline.core.variables.saved_variables import EpochStart, SavedVariables
@@ -48,6 +48,12 @@ class EpochSkipper:
             if self._call_counts is not None and (self._saves_time or self._may_stop_early):
                 return EpochStart(structure_checksum(view), *self._call_counts)
         return None
+
+    def prevent_early_stop(self) -> None:
+        """Makes the script forget the evaluations of replayed epochs, which never improve, since they all see the latest
+        weights. A snapshot restores the true values later. A script with ``run.sum`` gets the recorded sums instead."""
+        if (names := find_early_stopping_variables()) and not self._loop_calls.count_finished_calls()[0]:
+            self._variable_tracker.reset_numbers(names)
 
     def is_due(self, loader: int) -> bool:
         """True if a skip should be tried now. Tries only after 1, 2, 4, ... epochs, since the check may cost more than

@@ -237,6 +237,13 @@ class ScriptRestart:
         return self._snapshot if self.states.snapshot is SnapshotState.PENDING else None
 
     @property
+    def awaits_snapshot(self) -> bool:
+        """True until the script has got its own earlier variables, or in an added worker those of another."""
+        return self.snapshot_to_restore is not None or (
+            self._reason == ADDED and self.states.snapshot is SnapshotState.MISSING
+        )
+
+    @property
     def will_loop_over_loader(self) -> bool:
         """True if a snapshot shows that the script will loop over a wrapped loader. Always False with
         ``--allow-changes``, since the user may have removed that loop in order to just save the trained model."""

@@ -137,6 +137,8 @@ class ScriptVariables(VariableHooks):
             self._epoch_skipper.before_outermost_loop()
             if self._starting_epoch is not None:
                 self.restart.skip_epochs_if_safe(self._epoch_skipper, loader)
+                if self.restart.awaits_snapshot:
+                    self._epoch_skipper.prevent_early_stop()
 
     def begin_loop(self, loader: int, *, is_real: bool, rereads: bool) -> None:
         record = self._loaders[loader]

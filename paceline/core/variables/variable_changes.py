@@ -7,7 +7,7 @@ import time
 import weakref
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import msgspec
@@ -231,6 +231,14 @@ class VariableTracker:
             else:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
         return failures | dict.fromkeys(stale_paths, ADDRESS_REASON) | restorer.failure_reason_by_path | text_failures
+
+    def reset_numbers(self, names: Collection[str]) -> None:
+        """Gives these variables, and the attributes of these objects, the numbers that they had when training began."""
+        view = self.current_view()
+        restorer = ValueRestorer(view.scopes, view.value_capture)
+        for path, initial, _ in list(self._diff_against_initial(view)):
+            if path[1] in names and (initial is None or isinstance(initial, int | float)):
+                restorer.restore_value(path, initial)
 
     def set_value(self, path: VariablePath, value: Any) -> None:
         view = self.current_view()
