@@ -68,7 +68,8 @@ class BatchSplitCheck(Extension):
             return self._comparison.feed_later_loop(loader)
         if self._has_stepped or is_script_copy():
             return None
-        self._last_loader = loader.batch_size, length_or_none(loader.original_loader)
+        if worker.job.data == "shared":
+            self._last_loader = loader.batch_size, length_or_none(loader.original_loader)
         if worker.batch_split or worker.propose_batch_split(BatchSplit.UNDECIDED):
             return None
         if not is_any_model_training(self._models):
