@@ -144,7 +144,7 @@ def _check_open(job: JobView) -> None:
     if job.is_ddp_script and job.workers < max(num_machines, 2):
         what = f"the run has {job.workers} of the {max(num_machines, 2)} workers that its machines need"
         why = "an unchanged script cannot add workers; its workers move to the machines that join"
-        raise UsageError(what, why=why, options={"workers": max(num_machines, 4)})
+        raise UsageError(what, why=why, options={"workers": max(num_machines, 2)})
     if not job.is_ddp_script and job.worker_limit < max(num_machines, job.workers + 1):
         what = f"max-workers is {job.worker_limit}, which leaves no room for the machines that join"
         raise UsageError(what, options={"max_workers": job.workers + max(num_machines, 4)})

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from paceline.config.ddp_scripts import ADD_WRAP_FIX
 from paceline.errors import format_warning
 from paceline.events import ON_DEVICE
 from paceline.protocol import messages
@@ -34,9 +35,7 @@ from paceline.protocol.server_changes import ServerScaler, replacement_effects
 # A worker sends this warning if its script trains before any run.wrap. The coordinator decides whether to show it.
 NEVER_WRAPPED_WARNING = format_warning(
     "the script never called run.wrap, so each worker trains a model of its own",
-    fix="add these two lines before the training loop:\n"
-    "    run = paceline.init()\n"
-    "    model, optimizer, loader = run.wrap(model, optimizer, loader)",
+    fix=ADD_WRAP_FIX,
 )
 NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline has no model to save"
 # Replaces the class of a rank's first error on the machine to which it has moved.

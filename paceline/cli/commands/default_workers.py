@@ -1,4 +1,4 @@
-"""Chooses the default number of workers on a machine with GPUs: one for each GPU, if the script uses them."""
+"""Chooses the default number of workers: one for a plain script, else one for each GPU if the script uses them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from paceline.cli.parsing.options import RunOptions
-from paceline.cli.parsing.script_inspection import literals_and_names_by_file
+from paceline.cli.parsing.script_inspection import has_own_training_loop, literals_and_names_by_file
 from paceline.config.ddp_scripts import LIBRARY_KINDS
 from paceline.core.process.entrypoint import Script
 from paceline.errors import UsageError
@@ -16,17 +16,29 @@ from paceline.system.host_load import count_gpus
 
 
 def fit_workers_to_gpus(settings: RunOptions, program: Script) -> RunOptions:
-    """Returns the options with a worker for each GPU. Changes nothing if the user has set the number, if the run uses
-    other machines, or if another option rules that number out. Raises UsageError."""
+    """Returns the options with a worker for each GPU, or with one for a plain script. Changes nothing if the user has
+    set the number, if the run uses other machines, or if another option rules that number out. Raises UsageError."""
     job = settings.to_job(program.name)
     if settings.is_set_by_user("workers") or job.engine != "local":
         return settings
+    if is_single_process(program, job.script_kind):
+        return with_one_worker(settings)
     if num_gpus := count_gpus_for_script(program, job.script_kind):
         fitted = replace(settings, values={**settings.values, "workers": max(num_gpus // job.stages, 1)})
         with suppress(UsageError):
             fitted.to_job(program.name)
             return fitted
     return settings
+
+
+def is_single_process(program: Script, script_kind: str | None) -> bool:
+    """True for a plain script with its own loop. Without one, a package may train it on several ranks; if that is not
+    so, the run corrects its number of workers at the first step."""
+    return script_kind == "plain" and has_own_training_loop(program)
+
+
+def with_one_worker(settings: RunOptions) -> RunOptions:
+    return replace(settings, values={**settings.values, "workers": 1})
 
 
 def count_gpus_for_script(program: Script, script_kind: str | None) -> int:

@@ -1,4 +1,4 @@
-"""Searches a script's source code for command-line options. Does not run the script."""
+"""Searches a script's source code for command-line options and a training loop. Does not run the script."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import files_run_by_import, find_script_file, walk_modules
+from paceline.core.process.user_traceback import is_user_file
 
 _ARG_PARSER_PATTERN = re.compile(
     rb"\bargv\b|argparse|Parser\b|parse_args|"
@@ -36,6 +37,12 @@ def literals_and_names_by_file(program: Script) -> dict[Path, set[str]]:
     directory = Path.cwd() if str(program.path) == MODULE_FLAG else main.parent
     sources = walk_modules([main], partial(files_run_by_import, directory))
     return {file: {*source.string_literals, *source.declared_names} for file, source in sources.items()}
+
+
+def has_own_training_loop(program: Script) -> bool:
+    """True if the script, or a module in its directory, calls ``backward``. False for installed code."""
+    files = filter(is_user_file, map(str, literals_and_names_by_file(program)))
+    return any(b".backward(" in Path(file).read_bytes() for file in files)
 
 
 def script_reads_arguments(program: Script) -> bool:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.cli.commands.default_workers import count_gpus_for_script, fit_workers_to_gpus
+from paceline.cli.commands.default_workers import count_gpus_for_script, fit_workers_to_gpus, is_single_process
 from paceline.cli.commands.run import TrainingEngine, require_local_engine
 from paceline.cli.parsing.launcher_flags import count_processes_like_torchrun
 from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_output_flags
@@ -60,7 +60,7 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
     require_local_engine(job, f"--{auto_options[0]} auto")
     if job.is_ddp_script:  # do not benchmark: another number of workers would change the script's global batch size
         num_workers = count_gpus_for_script(program, job.script_kind) or count_processes_like_torchrun("auto")
-        return {**flags, "workers": str(num_workers)}
+        return {**flags, "workers": "1" if is_single_process(program, job.script_kind) else str(num_workers)}
     if job.audit and "workers" in auto_options and settings.sources["batches_per_step"] == "default":
         why = "a step would have a batch of each worker, so a measurement of speed would decide the result"
         raise UsageError(

@@ -14,6 +14,7 @@ from functools import partial
 import msgspec
 
 from paceline.cli.commands.corrected_options import RestartRequestError, run_with_corrected_options
+from paceline.cli.commands.default_workers import is_single_process, with_one_worker
 from paceline.cli.commands.run import create_console, require_local_engine
 from paceline.cli.parsing.options import Flags, RunOptions, resolve_output_flags
 from paceline.cli.parsing.script import resolve_new_run
@@ -21,7 +22,7 @@ from paceline.cli.planning.check_trial import run_trial
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import print_json
 from paceline.config import Job
-from paceline.config.ddp_scripts import UNEXPECTED_INIT_MESSAGE
+from paceline.config.ddp_scripts import ADD_WRAP_FIX, PLAIN_SCRIPT_MESSAGE, UNEXPECTED_INIT_MESSAGE
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.errors import Interrupted, ScriptError, UsageError
@@ -42,6 +43,8 @@ def run_check(arguments: Sequence[str], flags: Flags) -> int:
 def _run_trials(arguments: Sequence[str], flags: Flags) -> int:
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags)
+    if not settings.is_set_by_user("workers") and is_single_process(program, settings.values.get("script_kind")):
+        settings = with_one_worker(settings)
     job = settings.to_job(program.name)
     require_local_engine(job, "paceline check")
     if not job.pace.is_synchronous:
@@ -95,6 +98,10 @@ def _count_steps(job: Job, program: Script, settings: RunOptions, max_steps: int
     result = run_trial(job, program, partial(Trial, fault="interrupt", **limit), resumes=False)
     if result.error == UNEXPECTED_INIT_MESSAGE and not settings.is_set_by_user("script_kind"):
         raise RestartRequestError(result.error, {"script_kind": "wrap"})
+    if result.error == PLAIN_SCRIPT_MESSAGE:
+        if settings.is_set_by_user("workers"):
+            raise UsageError(result.error, fix=ADD_WRAP_FIX)
+        raise RestartRequestError(result.error, {"workers": "1"})
     if result.exit_code != Interrupted.exit_code:
         _require_success(result)
     is_whole = result.exit_code == 0

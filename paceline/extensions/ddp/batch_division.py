@@ -284,7 +284,7 @@ def _describe(loader: DataLoader[Any], batch_sampler: Any, script: ScriptJob, nu
     num_steps = None
     with suppress(TypeError, NotImplementedError):  # a stream has no length
         num_steps = -(-len(batch_sampler) // script.num_accumulated)
-    if num_steps is None or script.num_epochs is None:
+    if num_steps is None or script.num_epochs is None or (script.num_epochs > 1 and num_steps % num_ranks):
         return partial(describe_changed_job, batch_size, num_ranks, num_steps, unit="per epoch")
     return partial(describe_changed_job, batch_size, num_ranks, round(num_steps * script.num_epochs))
 

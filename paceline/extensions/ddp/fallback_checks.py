@@ -7,18 +7,18 @@ from collections.abc import Sequence, Set
 import torch.distributed as dist
 from torch import nn, optim
 
+from paceline.config.ddp_scripts import ADD_WRAP_FIX, PLAIN_SCRIPT_MESSAGE
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.worker.runtime import WorkerRuntime
-from paceline.errors import format_warning
+from paceline.errors import UsageError, format_warning
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
 from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
 from paceline.extensions.ddp.refusals import can_use_torch_groups, refuse, require_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.extensions.ddp.unknown_updates import UnknownUpdateDetector, trains_nothing
-from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
-from paceline.protocol.messages import SHOW_ONCE, UNWRAPPED
+from paceline.protocol.messages import SHOW_ONCE
 
 # Warn after this many backward passes without an optimizer; a script may compute a few gradients before it trains.
 _BACKWARD_PASSES_BEFORE_WARNING = 20
@@ -43,6 +43,8 @@ class FallbackChecks:
     def before_backward(self, num_passes: int) -> None:
         """Raises KeyboardInterrupt after Ctrl-C, if the script may never reach a step that would stop it."""
         has_optimizer = bool(self._runtime.dist_optimizers)
+        if num_passes == _BACKWARD_PASSES_BEFORE_WARNING:
+            self._refuse_separate_copies()
         is_unsaved = self._job.workers == 1 and not (has_optimizer or self._has_warned_of_unwrapped_step)
         if is_unsaved and num_passes == _BACKWARD_PASSES_BEFORE_WARNING and not self._log.is_replaying:
             self._runtime.show_notice(_NO_OPTIMIZER_WARNING)
@@ -60,17 +62,15 @@ class FallbackChecks:
 
     def check_unwrapped_step(self, optimizer: optim.Optimizer, has_closure: bool) -> None:
         """Handles a step of an unwrapped optimizer. Raises ConfigError, unless the optimizer trains only rank-local
-        parameters in a script that also has a DDP model. A script without torch.distributed only gets a warning."""
+        parameters in a script that also has a DDP model. A plain script on one worker only gets a warning."""
         if trains_nothing(optimizer) and not has_closure:
             return
-        if self._job.script_kind == "plain" and not (self._runtime.dist_optimizers or dist.is_initialized()):
+        self._refuse_separate_copies()
+        if self._is_plain:
             live_optimizers.mark_wrapped(optimizer)  # ignores this optimizer from now on
-            if self._runtime.rank == 0 and not self._has_warned_of_unwrapped_step:
+            if not self._has_warned_of_unwrapped_step:
                 self._has_warned_of_unwrapped_step = True
-                if self._job.workers > 1:
-                    self._runtime.show_notice(NEVER_WRAPPED_WARNING, UNWRAPPED)
-                else:
-                    self._runtime.show_notice(_NOT_SAVED_WARNING)
+                self._runtime.show_notice(_NOT_SAVED_WARNING)
             return
         if not self._shared_param_ids.isdisjoint(map(id, parameter_set(optimizer))) or self._job.workers == 1:
             require_torch_groups(
@@ -81,6 +81,15 @@ class FallbackChecks:
         if not self._models:
             why = "paceline averages, saves and restores only the weights of models in DistributedDataParallel"
             refuse("optimizer.step() without DistributedDataParallel", why=why)
+
+    @property
+    def _is_plain(self) -> bool:
+        """True if neither the script's source nor its calls so far use a library for distributed training."""
+        return self._job.script_kind == "plain" and not (self._runtime.dist_optimizers or dist.is_initialized())
+
+    def _refuse_separate_copies(self) -> None:
+        if self._is_plain and self._job.workers > 1:
+            raise UsageError(PLAIN_SCRIPT_MESSAGE, fix=ADD_WRAP_FIX, required_options={"workers": "1"})
 
     def prefer_torch_groups(self, what: str) -> None:
         """Starts the run again on torch's groups, unless that would lose steps or the options rule them out."""
