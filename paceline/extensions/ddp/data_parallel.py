@@ -20,6 +20,7 @@ from torch.distributed.utils import _to_kwargs
 from paceline.core.data.sample_count import iter_leaves
 from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense
+from paceline.extensions.ddp.history import BROADCAST_CALL, COMPARISON_CALL
 from paceline.extensions.ddp.refusals import require_torch_groups, requiring_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
@@ -27,8 +28,6 @@ from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, ten
 _NUM_FIRST_COMPARISONS = 4
 _COMPARISON_INTERVAL = 64
 _MAX_CHANGING_BYTES = 1 << 18  # a larger buffer that is the same on all ranks is a queue, which a replay fills right
-BROADCAST_CALL = "the broadcast of DistributedDataParallel's buffers"
-COMPARISON_CALL = "the comparison of DistributedDataParallel's buffers"
 _UNSUPPORTED_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision", "device_mesh")
 # What ``finalize_backward`` of torch 2.16 reads.
 _MANUAL_FINALIZATION_ATTRIBUTES = {

@@ -28,11 +28,12 @@ from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.events import ON_DEVICE
 from paceline.extensions.ddp.batch_division import BatchDivision
-from paceline.extensions.ddp.data_parallel import BROADCAST_CALL, COMPARISON_CALL, BufferBroadcaster
+from paceline.extensions.ddp.data_parallel import BufferBroadcaster
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.fallback_checks import FallbackChecks
-from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
+from paceline.extensions.ddp.gradient_averages import GradientAverages
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
+from paceline.extensions.ddp.history import AVERAGE_CALL, BROADCAST_CALL, COMPARISON_CALL, NORM_CALL
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.local_rank_change import LocalRankChange
 from paceline.extensions.ddp.metric_states import MetricStates
@@ -308,7 +309,7 @@ class DdpWorker(Worker):
             averager = self._gradient_averager
             with nullcontext() if averager is None else averager.averages.watcher.paused():
                 norm = super().averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
-        result: float = _FLOAT_STRUCT.unpack(self.log.remember("clip_grad_norm_", lambda: _FLOAT_STRUCT.pack(norm)))[0]
+        result: float = _FLOAT_STRUCT.unpack(self.log.remember(NORM_CALL, lambda: _FLOAT_STRUCT.pack(norm)))[0]
         return result
 
     def record_clip_coef(self, dist_optimizer: Any, clip_coef: Tensor) -> None:

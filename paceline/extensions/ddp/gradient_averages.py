@@ -17,12 +17,10 @@ from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce
 from paceline.extensions.ddp.chunked_gradients import AverageLayout, ChunkedGradients
 from paceline.extensions.ddp.gradient_watcher import GradientReads, GradientWatcher
-from paceline.extensions.ddp.history import ScriptSnapshot
+from paceline.extensions.ddp.history import AVERAGE_CALL, SHARED_AVERAGE_CALL, ScriptSnapshot
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 from paceline.protocol.gradient_chunks import GradientRange
 
-AVERAGE_CALL = "the average of the gradients"
-_SHARED_AVERAGE_CALL = "the all-reduce of the gradients"
 _READS_RECORD = "the reads of p.grad"
 _MAX_TINY_BYTES = 1 << 15
 _MAX_STORED_BYTES = 128 << 20
@@ -76,7 +74,7 @@ class GradientAverages:
         size_bytes = sum(parameter.nbytes for parameter in trainable)
         # Version 0.4 recorded all averages up to _MAX_STORED_BYTES, and took no larger ones.
         recorded = self._log.next_collective_name
-        if self._log.has_steps_to_replay and size_bytes > _MAX_STORED_BYTES and recorded != _SHARED_AVERAGE_CALL:
+        if self._log.has_steps_to_replay and size_bytes > _MAX_STORED_BYTES and recorded != SHARED_AVERAGE_CALL:
             return
         if is_trial or size_bytes <= _MAX_TINY_BYTES or recorded == AVERAGE_CALL:
             _average_in_history(self._log, trainable)
@@ -121,7 +119,7 @@ class GradientAverages:
         log = self._log
         ranges = self._layout.range_by_parameter
         own_mask = bytes(each.requires_grad and each.grad is not None and not each.grad.is_sparse for each in ranges)
-        mask = zlib.decompress(log.collective(_SHARED_AVERAGE_CALL, own_mask, _merge_masks))
+        mask = zlib.decompress(log.collective(SHARED_AVERAGE_CALL, own_mask, _merge_masks))
         parameters = [parameter for parameter, has_gradient in zip(ranges, mask, strict=True) if has_gradient]
         gradients = ChunkedGradients(parameters, self._layout, self._num_ranks)
         self._latest_position = self._position

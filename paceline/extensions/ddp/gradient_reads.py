@@ -27,11 +27,10 @@ from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_paceline_file, list_user_globals
 from paceline.errors import format_warning
 from paceline.extensions.ddp.gradient_averages import GradientAverages
+from paceline.extensions.ddp.history import FIRST_STEP_CALL, SOURCE_CALL
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
 
-_SOURCE_CALL = "the search for p.grad in the source"
-_FIRST_STEP_CALL = "the reads of p.grad in the first step"
 # If averaging transfers at most this many bytes in total, the first step averages in backward as a precaution, since a
 # library may read ``p.grad``.
 _MAX_TRIAL_BYTES = 64 << 20
@@ -81,8 +80,8 @@ class BackwardAverager:
             self._has_begun = True
             size_bytes = sum(parameter.nbytes for parameter in self._parameters)
             # Skip this when replaying a history of an earlier paceline version, which did not record these calls.
-            if not self._log.has_steps_to_replay or self._log.find_remembered(_SOURCE_CALL) is not None:
-                self._begin_if_read(_SOURCE_CALL, min(find_reads_in_source(), default=""))
+            if not self._log.has_steps_to_replay or self._log.find_remembered(SOURCE_CALL) is not None:
+                self._begin_if_read(SOURCE_CALL, min(find_reads_in_source(), default=""))
                 self._is_trial = not self.is_averaging
                 self.is_averaging |= size_bytes * self._num_ranks**2 <= _MAX_TRIAL_BYTES
         for output in outputs if self.is_averaging else ():
@@ -91,10 +90,10 @@ class BackwardAverager:
 
     def before_step(self) -> None:
         # Version 0.4 also made this call if the source reads the gradients of a large model.
-        if self._is_trial or self._log.next_collective_name == _FIRST_STEP_CALL:
+        if self._is_trial or self._log.next_collective_name == FIRST_STEP_CALL:
             self.is_averaging &= not self._is_trial
             self._is_trial = False
-            self._begin_if_read(_FIRST_STEP_CALL, self._first_read)
+            self._begin_if_read(FIRST_STEP_CALL, self._first_read)
         if self.is_averaging:
             self.averages.before_step()
 

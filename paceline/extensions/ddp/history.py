@@ -21,6 +21,16 @@ MAX_EARLIER_VALUES_BYTES = 1 << 23
 # A replay runs the code after the first step too, where scripts and libraries create loggers and averages on first use.
 FIRST_STEP_BEFORE_SKIP = 2
 
+AVERAGE_CALL = "the average of the gradients"
+SHARED_AVERAGE_CALL = "the all-reduce of the gradients"
+SOURCE_CALL = "the search for p.grad in the source"
+FIRST_STEP_CALL = "the reads of p.grad in the first step"
+BROADCAST_CALL = "the broadcast of DistributedDataParallel's buffers"
+COMPARISON_CALL = "the comparison of DistributedDataParallel's buffers"
+NORM_CALL = "clip_grad_norm_"
+# With local steps, paceline makes these calls at other times than with ``sync``, or never. A resume may change the mode.
+PACE_CALLS = (AVERAGE_CALL, SHARED_AVERAGE_CALL, SOURCE_CALL, FIRST_STEP_CALL, BROADCAST_CALL, COMPARISON_CALL, NORM_CALL)
+
 
 class CallRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     is_collective: bool  # False for a result that only this rank needs; these calls are numbered separately

@@ -207,13 +207,32 @@ class ReplayLog:
                     raise ConfigError(what, why="all ranks must make the same collective calls, in the same order")
             return combine([part[len(name) + 2 :] for part in parts])
 
+        if self._is_missing_from_other_pace(name, is_collective=True):
+            return combine([data] * self._num_ranks)
         substitute = (lambda: combine([data] * self._num_ranks)) if is_optional else None
         with file_sharing.current.around_collective():
             return self._call(name, gather, is_collective=True, substitute=substitute)
 
     def remember(self, name: str, compute: Callable[[], bytes]) -> bytes:
         """Calls ``compute`` and records its result. In a restarted script, returns the recorded result instead."""
+        if self._is_missing_from_other_pace(name, is_collective=False):
+            return compute()
         return self._call(name, compute, is_collective=False)
+
+    def _is_missing_from_other_pace(self, name: str, *, is_collective: bool) -> bool:
+        """Lets a resume replay steps of another synchronization mode. Skips the recorded calls that only that mode
+        makes, and returns True if only this one makes the call ``name``. The checkpoint's snapshot follows."""
+        if not (self.is_resumed and self._steps_to_replay):
+            return False
+        while (call := self._recorded_calls.get((is_collective, self._num_calls[is_collective]))) is not None:
+            if call.name not in history.PACE_CALLS or call.num_steps_before > self.num_steps:
+                break
+            if call.name == name and call.num_steps_before == self.num_steps:
+                return False
+            if name in history.PACE_CALLS and call.num_steps_before == self.num_steps:
+                break
+            self._num_calls[is_collective] += 1
+        return name in history.PACE_CALLS
 
     def find_remembered(self, name: str) -> bytes | None:
         """Returns the recorded result of the call ``name`` without consuming it; None if the history lacks it."""
