@@ -46,9 +46,8 @@ model = nn.Sequential(
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 loader = DataLoader(TensorDataset(x[~is_test], y[~is_test]), batch_size=32, shuffle=True)
 
-run = paceline.init()
-model, optimizer, loader = run.wrap(model, optimizer, loader)
-scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, args.epochs * len(loader)))
+model, optimizer, loader = paceline.wrap(model, optimizer, loader)
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, args.epochs * len(loader))
 for _ in range(args.epochs):
     for inputs, targets in loader:
         loss = F.cross_entropy(model(inputs), targets)
@@ -56,13 +55,11 @@ for _ in range(args.epochs):
         loss.backward()
         optimizer.step()
         scheduler.step()
-        run.log(loss=loss)
 
-if run.is_main:
-    model.eval()
-    with torch.no_grad():
-        named = model(x[is_test]).argmax(1)
-    summary = torch.cat([x.mean(2), x.std(2)], 1)
-    linear = LogisticRegression(max_iter=1000).fit(summary[~is_test], y[~is_test])
-    print(f"logistic regression: {linear.score(summary[is_test], y[is_test]):.1%} accuracy")
-    print(f"the convolutional network: {(named == y[is_test]).float().mean():.1%}")
+model.eval()
+with torch.no_grad():
+    named = model(x[is_test]).argmax(1)
+summary = torch.cat([x.mean(2), x.std(2)], 1)
+linear = LogisticRegression(max_iter=1000).fit(summary[~is_test], y[~is_test])
+print(f"logistic regression: {linear.score(summary[is_test], y[is_test]):.1%} accuracy")
+print(f"the convolutional network: {(named == y[is_test]).float().mean():.1%}")

@@ -55,13 +55,9 @@ if not args.all_weights:
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 optimizer = torch.optim.AdamW(trained, lr=1e-5 if args.all_weights else 1e-3)
 
-run = paceline.init()
-model, optimizer, train_loader, held_out_loader = run.wrap(
-    model,
-    optimizer,
-    DataLoader(TensorDataset(train), batch_size=args.batch, shuffle=True),
-    DataLoader(TensorDataset(held_out), batch_size=4),
-)
+train_loader = DataLoader(TensorDataset(train), batch_size=args.batch, shuffle=True)
+held_out_loader = DataLoader(TensorDataset(held_out), batch_size=4)
+model, optimizer, train_loader = paceline.wrap(model, optimizer, train_loader)
 
 
 def loss_of(ids: Tensor) -> Tensor:
@@ -70,12 +66,11 @@ def loss_of(ids: Tensor) -> Tensor:
 
 
 def held_out_loss() -> float:
-    """Each worker reads a part of the text that is not trained on."""
     model.eval()
     with torch.no_grad():
         losses = [loss_of(ids).item() * len(ids) for (ids,) in held_out_loader]
     model.train()
-    return float(run.sum(sum(losses))) / len(held_out)
+    return sum(losses) / len(held_out)
 
 
 before = held_out_loss()
@@ -85,11 +80,9 @@ for _ in range(args.epochs):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        run.log(loss=loss)
 after = held_out_loss()
 
-if run.is_main:
-    model.save_pretrained(args.save)
-    tokenizer.save_pretrained(args.save)
-    print(f"loss on text that was held out: {before:.3f} before, {after:.3f} after")
-    print(f"saved in {args.save}")
+model.save_pretrained(args.save)
+tokenizer.save_pretrained(args.save)
+print(f"loss on text that was held out: {before:.3f} before, {after:.3f} after")
+print(f"saved in {args.save}")

@@ -46,9 +46,8 @@ model = nn.Sequential(
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 loader = DataLoader(TensorDataset(images[train], labels[train]), batch_size=16, shuffle=True)
 
-run = paceline.init()
-model, optimizer, loader = run.wrap(model, optimizer, loader)
-scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, args.epochs * len(loader)))
+model, optimizer, loader = paceline.wrap(model, optimizer, loader)
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, args.epochs * len(loader))
 for _ in range(args.epochs):
     for x, y in loader:
         loss = F.cross_entropy(model(moved(x)), y)
@@ -56,12 +55,10 @@ for _ in range(args.epochs):
         loss.backward()
         optimizer.step()
         scheduler.step()
-        run.log(loss=loss)
 
-if run.is_main:
-    model.eval()
-    with torch.no_grad():
-        read = model(images[test]).argmax(1)
-    linear = LogisticRegression(max_iter=1000).fit(digits.data[train] / 16, digits.target[train])
-    print(f"logistic regression: {linear.score(digits.data[test] / 16, digits.target[test]):.1%} accuracy")
-    print(f"the convolutional network: {(read == labels[test]).float().mean():.1%}")
+model.eval()
+with torch.no_grad():
+    read = model(images[test]).argmax(1)
+linear = LogisticRegression(max_iter=1000).fit(digits.data[train] / 16, digits.target[train])
+print(f"logistic regression: {linear.score(digits.data[test] / 16, digits.target[test]):.1%} accuracy")
+print(f"the convolutional network: {(read == labels[test]).float().mean():.1%}")

@@ -75,20 +75,17 @@ model = Recommender(ratings[train].mean().item())
 optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1, initial_accumulator_value=1e-3)
 loader = DataLoader(TensorDataset(ids[train], ratings[train]), batch_size=256, shuffle=True)
 
-run = paceline.init()
-model, optimizer, loader = run.wrap(model, optimizer, loader)
+model, optimizer, loader = paceline.wrap(model, optimizer, loader)
 for _ in range(args.epochs):
     for batch, targets in loader:
         loss = mse_loss(model(batch), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        run.log(loss=loss)
 
-if run.is_main:
-    means = data.iloc[train.numpy()].groupby("d").y.mean()
-    guessed = torch.tensor(data.d.map(means).fillna(model.mean).to_numpy("float32"))
-    print(f"each lecturer's mean: RMSE {mse_loss(guessed[test], ratings[test]).sqrt():.3f}")
-    model.eval()
-    with torch.no_grad():
-        print(f"the network: RMSE {mse_loss(model(ids[test]), ratings[test]).sqrt():.3f}")
+means = data.iloc[train.numpy()].groupby("d").y.mean()
+guessed = torch.tensor(data.d.map(means).fillna(model.mean).to_numpy("float32"))
+print(f"each lecturer's mean: RMSE {mse_loss(guessed[test], ratings[test]).sqrt():.3f}")
+model.eval()
+with torch.no_grad():
+    print(f"the network: RMSE {mse_loss(model(ids[test]), ratings[test]).sqrt():.3f}")

@@ -41,8 +41,7 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimizer = torch.optim.Adam(model.parameters(), lr=5e-3)
 
-run = paceline.init()
-model, optimizer, loader = run.wrap(model, optimizer, DataLoader(stream, batch_size=16))
+model, optimizer, loader = paceline.wrap(model, optimizer, DataLoader(stream, batch_size=16))
 for epoch in range(args.epochs):
     stream.set_epoch(epoch)
     for batch in loader:
@@ -50,9 +49,7 @@ for epoch in range(args.epochs):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        run.log(loss=loss)
 
-if run.is_main:
-    with torch.no_grad():
-        guesses = model(torch.tensor(pixels[test] / 16, dtype=torch.float32)).argmax(1).numpy()
-    print(f"accuracy: {(guesses == labels[test]).mean():.3f}")
+with torch.no_grad():
+    guesses = model(torch.tensor(pixels[test] / 16, dtype=torch.float32)).argmax(1).numpy()
+print(f"accuracy: {(guesses == labels[test]).mean():.3f}")

@@ -63,8 +63,7 @@ sparse = torch.optim.SparseAdam([model.users.weight, model.items.weight], lr=3e-
 dense = torch.optim.Adam(model.top.parameters(), lr=1e-3)
 loader = DataLoader(TensorDataset(ids[train], ratings[train]), batch_size=128, shuffle=True)
 
-run = paceline.init()
-model, sparse, dense, loader = run.wrap(model, sparse, dense, loader)
+model, sparse, dense, loader = paceline.wrap(model, sparse, dense, loader)
 
 for epoch in range(1, args.epochs + 1):
     for batch, targets in loader:
@@ -74,13 +73,10 @@ for epoch in range(1, args.epochs + 1):
         (loss + 0.06 * size.mean()).backward()
         sparse.step()
         dense.step()
-        run.log(loss=loss)
-    if run.is_main:
-        with torch.no_grad():
-            error = F.mse_loss(model(ids[held_out])[0], ratings[held_out]).sqrt()
-        print(f"epoch {epoch}: held-out RMSE {error:.4f}", flush=True)
+    with torch.no_grad():
+        error = F.mse_loss(model(ids[held_out])[0], ratings[held_out]).sqrt()
+    print(f"epoch {epoch}: held-out RMSE {error:.4f}", flush=True)
 
-if run.is_main:
-    total = torch.zeros(items).index_add(0, ids[train, 1], ratings[train] - model.mean)
-    means = model.mean + total / torch.bincount(ids[train, 1], minlength=items).clamp(min=1)
-    print(f"each item's mean: RMSE {F.mse_loss(means[ids[held_out, 1]], ratings[held_out]).sqrt():.4f}")
+total = torch.zeros(items).index_add(0, ids[train, 1], ratings[train] - model.mean)
+means = model.mean + total / torch.bincount(ids[train, 1], minlength=items).clamp(min=1)
+print(f"each item's mean: RMSE {F.mse_loss(means[ids[held_out, 1]], ratings[held_out]).sqrt():.4f}")

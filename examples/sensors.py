@@ -36,15 +36,13 @@ model = nn.Sequential(nn.Linear(9, 32), nn.ReLU(), nn.Linear(32, 32), nn.ReLU(),
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 loader = DataLoader(TensorDataset(x[train], y[train]), batch_size=128, shuffle=True)
 
-run = paceline.init()
-model, optimizer, loader = run.wrap(model, optimizer, loader)
+model, optimizer, loader = paceline.wrap(model, optimizer, loader)
 for _ in range(args.epochs):
     for inputs, targets in loader:
         loss = binary_cross_entropy_with_logits(model(inputs).squeeze(1), targets)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        run.log(loss=loss)
 
 
 def reported(scores: Tensor) -> float:
@@ -53,11 +51,8 @@ def reported(scores: Tensor) -> float:
     return (scores[abnormal[test]] > limit).float().mean().item()
 
 
-if run.is_main:
-    linear = LogisticRegression(class_weight="balanced", max_iter=1000).fit(x[train], y[train])
-    with torch.no_grad():
-        scores = model(x[test]).squeeze(1)
-    print(
-        f"logistic regression: {reported(torch.tensor(linear.decision_function(x[test]))):.1%} of the faults reported"
-    )
-    print(f"the network: {reported(scores):.1%}")
+linear = LogisticRegression(class_weight="balanced", max_iter=1000).fit(x[train], y[train])
+with torch.no_grad():
+    scores = model(x[test]).squeeze(1)
+print(f"logistic regression: {reported(torch.tensor(linear.decision_function(x[test]))):.1%} of the faults reported")
+print(f"the network: {reported(scores):.1%}")

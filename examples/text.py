@@ -63,10 +63,9 @@ model = ByteTransformer()
 optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3, betas=(0.9, 0.95))
 loader = DataLoader(data, batch_size=16, shuffle=True)
 
-run = paceline.init()
-model, optimizer, loader = run.wrap(model, optimizer, loader)
-steps = args.epochs * len(loader)  # known only now: all workers' batches of a step count as one
-scheduler = run.wrap(OneCycleLR(optimizer, 4e-3, steps, pct_start=0.05, cycle_momentum=False))
+model, optimizer, loader = paceline.wrap(model, optimizer, loader)
+steps = args.epochs * len(loader)
+scheduler = OneCycleLR(optimizer, 4e-3, steps, pct_start=0.05, cycle_momentum=False)
 for _ in range(args.epochs):
     for (batch,) in loader:
         loss = loss_per_byte(model, batch)
@@ -74,15 +73,13 @@ for _ in range(args.epochs):
         loss.backward()
         optimizer.step()
         scheduler.step()
-        run.log(loss=loss)
 
-if run.is_main:
-    with torch.no_grad():
-        held_out = float(loss_per_byte(model, windows[torch.linspace(cut, len(windows) - 1, 128).long()]))
-        print(f"held-out loss: {held_out:.3f}, perplexity {math.exp(held_out):.0f}, down from 256")
-        written = torch.tensor([list(b"def ")])
-        for _ in range(args.write):
-            likely = (model(written[:, -CONTEXT:])[:, -1] / 0.7).softmax(1)
-            written = torch.cat([written, likely.multinomial(1)], dim=1)
-    if args.write:
-        print(f"the model writes:\n{bytes(written[0].tolist()).decode(errors='replace')}")
+with torch.no_grad():
+    held_out = float(loss_per_byte(model, windows[torch.linspace(cut, len(windows) - 1, 128).long()]))
+    print(f"held-out loss: {held_out:.3f}, perplexity {math.exp(held_out):.0f}, down from 256")
+    written = torch.tensor([list(b"def ")])
+    for _ in range(args.write):
+        likely = (model(written[:, -CONTEXT:])[:, -1] / 0.7).softmax(1)
+        written = torch.cat([written, likely.multinomial(1)], dim=1)
+if args.write:
+    print(f"the model writes:\n{bytes(written[0].tolist()).decode(errors='replace')}")

@@ -66,9 +66,8 @@ model = Sorter(AutoModel.from_pretrained(args.model))
 optimizer = torch.optim.AdamW((p for p in model.parameters() if p.requires_grad), lr=3e-4)
 loader = DataLoader(TensorDataset(*data[train]), batch_size=8, shuffle=True)
 
-run = paceline.init()
-model, optimizer, loader = run.wrap(model, optimizer, loader)
-scheduler = run.wrap(torch.optim.lr_scheduler.OneCycleLR(optimizer, 3e-4, args.epochs * len(loader)))
+model, optimizer, loader = paceline.wrap(model, optimizer, loader)
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 3e-4, args.epochs * len(loader))
 for _ in range(args.epochs):
     for ids, mask, targets in loader:
         loss = F.cross_entropy(model(ids, mask), targets)
@@ -76,14 +75,12 @@ for _ in range(args.epochs):
         loss.backward()
         optimizer.step()
         scheduler.step()
-        run.log(loss=loss)
 
-if run.is_main:
-    model.eval()
-    ids, mask, targets = data[test]
-    with torch.no_grad():
-        predicted = model(ids, mask).argmax(1)
-    words = TfidfVectorizer().fit_transform(sentences).toarray()
-    linear = LogisticRegression(C=10, max_iter=1000).fit(words[train], topics[train])
-    print(f"logistic regression: {linear.score(words[test], topics[test]):.1%} accuracy")
-    print(f"the fine-tuned model: {(predicted == targets).float().mean():.1%}")
+model.eval()
+ids, mask, targets = data[test]
+with torch.no_grad():
+    predicted = model(ids, mask).argmax(1)
+words = TfidfVectorizer().fit_transform(sentences).toarray()
+linear = LogisticRegression(C=10, max_iter=1000).fit(words[train], topics[train])
+print(f"logistic regression: {linear.score(words[test], topics[test]):.1%} accuracy")
+print(f"the fine-tuned model: {(predicted == targets).float().mean():.1%}")

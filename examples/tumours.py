@@ -31,7 +31,6 @@ cells, malignant = torch.tensor(table.data).float(), torch.tensor(table.target =
 folds = torch.randperm(len(cells)).chunk(5)
 scores = torch.empty(len(cells))
 
-run = paceline.init()
 for number, fold in enumerate(folds):
     train = torch.cat(folds[:number] + folds[number + 1 :])
     mean, deviation = cells[train].mean(0), cells[train].std(0)  # of these only: the fold stays unseen
@@ -39,14 +38,13 @@ for number, fold in enumerate(folds):
     model = nn.Sequential(nn.Linear(30, 32), nn.ReLU(), nn.Dropout(0.3), nn.Linear(32, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, weight_decay=0.1)
     loader = DataLoader(TensorDataset(inputs[train], malignant[train]), batch_size=16, shuffle=True)
-    model, optimizer, loader = run.wrap(model, optimizer, loader)
+    model, optimizer, loader = paceline.wrap(model, optimizer, loader)
     for _ in range(args.epochs):
         for x, y in loader:
             loss = F.binary_cross_entropy_with_logits(model(x).squeeze(1), y)
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            run.log(loss=loss)
     model.eval()
     with torch.no_grad():
         scores[fold] = model(inputs[fold]).squeeze(1)
@@ -58,7 +56,6 @@ def recall(scores: Tensor, alarmed: float = 0.02) -> float:
     return (scores[malignant == 1] > limit).float().mean().item()
 
 
-if run.is_main:
-    print("malignant tumours found, with 2 % of the benign ones taken for malignant:")
-    print(f"by the largest nuclei: {recall(cells[:, list(table.feature_names).index('worst radius')]):.1%}")
-    print(f"by the networks: {recall(scores):.1%}")
+print("malignant tumours found, with 2 % of the benign ones taken for malignant:")
+print(f"by the largest nuclei: {recall(cells[:, list(table.feature_names).index('worst radius')]):.1%}")
+print(f"by the networks: {recall(scores):.1%}")

@@ -167,37 +167,3 @@ def test_differing_worker_data_warns(args: list[str], runner: Runner) -> None:
     assert all("do not have the same data" in text and text in ended.err for text in warnings)
 
 
-SCHEDULED = """
-import sys
-
-import torch
-from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
-
-import paceline
-
-model = nn.Linear(2, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-loader = DataLoader(TensorDataset(torch.ones(16, 2)), batch_size=2)
-run = paceline.init()
-if "before" in sys.argv:
-    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=len(loader))
-    model, optimizer, scheduler, loader = run.wrap(model, optimizer, scheduler, loader)
-else:
-    model, optimizer, loader = run.wrap(model, optimizer, loader)
-    scheduler = run.wrap(torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=len(loader)))
-for (batch,) in loader:
-    model(batch).sum().backward()
-    optimizer.step()
-    scheduler.step()
-    optimizer.zero_grad()
-print("rate", scheduler.get_last_lr()[0])
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("order", "rate"), [("before", 0.05), pytest.param("behind", 0.0, marks=pytest.mark.long)])
-def test_schedule_created_before_sharding_warns(order: str, rate: float, runner: Runner) -> None:
-    ended = runner.run(SCHEDULED, "--workers", "2", args=[order])
-    assert f"rate {rate}" in ended.out
-    assert ("warning: the LinearLR was created before run.wrap" in ended.err) == (order == "before")

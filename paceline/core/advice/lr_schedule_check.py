@@ -34,7 +34,7 @@ class LrScheduleLengthCheck:
         self._num_consecutive_lr_drops = 0  # number of steps in a row whose rate was below the one before
         # True if the script may have computed its number of steps from ``len()`` of a wrapped loader.
         self._has_script_read_loader_len = False
-        self.is_schedule_compressed = False  # True once the schedulers count the batches of all workers
+        self.ends_with_run = False  # True once batches are divided, or the schedulers count those of all workers
 
     def add_loader(self, loader: Any, sharder: BatchSharder) -> None:
         """Records the unsharded length of ``loader``, the script's original loader. ``sharder`` divides its batches."""
@@ -66,7 +66,7 @@ class LrScheduleLengthCheck:
         """
         if (
             self._has_script_read_loader_len
-            or self.is_schedule_compressed
+            or self.ends_with_run
             or self._num_consecutive_lr_drops < 3
             or self._last_step <= epochs + 1
             or not self._unsharded_epoch_lengths

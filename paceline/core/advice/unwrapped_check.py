@@ -26,7 +26,8 @@ _FIRST_CHECK_STEP = 10  # the script is checked after this many steps, or batche
 _UNSUMMED_EVAL_WARNING = format_warning(
     "each worker evaluated only its own part of the data, and the results were not added up",
     why="the data loader of the evaluation is wrapped, so its batches are divided among the workers",
-    fix="correct, seen = run.sum(correct, seen); for F1 or AUROC: scores, targets = run.gather(scores, targets)",
+    fix="do not wrap that loader; or add up the results: correct, seen = run.sum(correct, seen); for F1 or AUROC: "
+    "scores, targets = run.gather(scores, targets)",
 )
 _READER_THREAD_WARNING = format_warning(
     "a thread reads the wrapped data loader while another trains, so some steps may miss this worker's gradient",
@@ -220,12 +221,7 @@ class UnwrappedCheck:
         or if the script may have adjusted to it."""
         job = job if self._context is None else self._context.job
         batches = None if job is None else job.batches_per_step
-        if (
-            self.has_script_read_rank
-            or self.has_script_read_num_workers
-            or batches == 1
-            or (job is not None and job.split_batches)
-        ):
+        if self.has_script_read_rank or self.has_script_read_num_workers or batches == 1:
             return ""
         return f"a step has {batches} batches" if batches else "each worker gets a part of the batches"
 

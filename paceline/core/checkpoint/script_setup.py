@@ -127,7 +127,8 @@ class ResumeSetupChecker:
         self._num_training_events = 0  # number of events so far that show that the script is training
         self._num_events_at_last_loader = 0  # ``_num_training_events`` when the script last wrapped a loader
         self._script_source_hash = hash_script_and_args()
-        self._epoch_length_factors = [job.batches_per_step or (1 if job.split_batches else job.workers)]
+        keeps_length = job.split_batches or job.chooses_batch_split  # ``len(loader)`` before training is undivided
+        self._epoch_length_factors = [job.batches_per_step or (1 if keeps_length else job.workers)]
         # The checkpoint's ``epoch_length_factors``. Set only while the schedulers still use arguments that were
         # computed for the checkpoint's epoch length.
         self._old_epoch_length_factors: list[int] = []

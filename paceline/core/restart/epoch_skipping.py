@@ -14,6 +14,7 @@ from contextlib import suppress
 from paceline.core.interpreter.iterator_positions import iterator_position, set_iterator_position
 from paceline.core.interpreter.loop_counters import find_early_stopping_variables, find_exit_variables
 from paceline.core.interpreter.loop_positions import find_epoch_counters
+from paceline.core.restart import one_process_script
 from paceline.core.variables import value_nodes
 from paceline.core.variables.saved_variables import EpochStart, SavedVariables
 from paceline.core.variables.script_structure import structure_checksum
@@ -25,12 +26,17 @@ _MIN_SKIPPED_EPOCHS = 8  # fewer epochs than this are quick enough to replay
 
 class EpochSkipper:
     def __init__(self, loop_calls: LoopCalls, variables: VariableTracker, *, saves_time: bool) -> None:
-        self._saves_time = saves_time
+        self._has_remote_workers = saves_time
         self._may_stop_early = False
         self._loop_calls = loop_calls
         self._variable_tracker = variables
         self._call_counts: tuple[int, int] | None = None  # the result of ``count_finished_calls`` before this loop
         self._last_loader_and_epoch = -1, -1
+
+    @property
+    def _saves_time(self) -> bool:
+        """A script with ``paceline.wrap`` runs its whole evaluation in each replayed epoch."""
+        return self._has_remote_workers or one_process_script.has_called_wrap
 
     def before_outermost_loop(self) -> None:
         has_exit = bool(find_exit_variables() - {"run"})
@@ -50,8 +56,8 @@ class EpochSkipper:
         return None
 
     def prevent_early_stop(self) -> None:
-        """Makes the script forget the evaluations of replayed epochs, which never improve, since they all see the latest
-        weights. A snapshot restores the true values later. A script with ``run.sum`` gets the recorded sums instead."""
+        """Makes the script forget the evaluations of replayed epochs, which all see the latest weights, and so never
+        improve. A snapshot restores the true values later. A script with ``run.sum`` gets the recorded sums instead."""
         if (names := find_early_stopping_variables()) and not self._loop_calls.count_finished_calls()[0]:
             self._variable_tracker.reset_numbers(names)
 

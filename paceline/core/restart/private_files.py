@@ -46,14 +46,19 @@ class PrivateFiles:
     """Patches the functions with which a script changes files, so create only one per process, and none on the main
     worker. ``is_main()``: True once this worker has taken over that role. ``directory``: the run's directory."""
 
-    def __init__(self, files: ScriptFileTracker, directory: Path, is_main: Callable[[], bool]) -> None:
+    def __init__(self, files: ScriptFileTracker, directory: Path, rank: int, is_main: Callable[[], bool]) -> None:
         self._is_main = is_main
         self._files = files
         self._pid = os.getpid()
         self._start_s = time.time() - CLOCK_SLACK_S
         self._is_behind = self._is_protected()
-        self._directory = tempfile.mkdtemp(prefix=".paceline-", dir=directory.resolve() if directory.is_dir() else None)
+        # The run's directory may be on another machine.
+        is_local = directory.is_dir()
+        self._directory = (
+            f"{directory.resolve()}/.paceline-{rank}" if is_local else tempfile.mkdtemp(prefix=".paceline-")
+        )
         self._large_copies = set[tuple[str, int]]()  # with their times, when the last epoch began
+        self._delete_copies()  # those of a killed process
         atexit.register(self._delete_copies)
         self._patch_functions()
         self._redirect_open_files()

@@ -211,13 +211,15 @@ class WriteProtection:
         """Lets the script create this run's directories again. Another run's directory still counts as existing, since
         the script may be looking for an unused name."""
         directory = _absolute_path(path, dir_fd)
+        is_new = not os.path.isdir(directory)  # ``mkdir`` also accepts a directory that another worker has just made
         try:
             mkdir(path, mode, dir_fd=dir_fd)
         except FileExistsError:
             if not (os.path.isdir(directory) and self._created_directories.try_claim_for_this_run(directory)):
                 raise
         else:
-            if self._created_directories.created_before_restart and directory not in self._removed_directories:
+            is_after_restart = self._created_directories.created_before_restart
+            if is_new and is_after_restart and directory not in self._removed_directories:
                 self._is_from_replay_by_new_path[directory] = True
         self._removed_directories.discard(directory)
 
