@@ -181,4 +181,5 @@ def test_script_that_sizes_batches_for_the_workers_is_left_alone(runner: Runner)
     ended = runner.run(SCRIPT, "--auto", "--pace", "sync", args=["sized"])
     assert ended.code == 0, ended.err
     assert "becomes" not in ended.err and "lr_scale" not in ended.err
+    assert ended.err.count("the script reads run.num_workers") == 1
     assert len(read_slices(runner)[0][2]) == 6

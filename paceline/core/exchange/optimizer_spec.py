@@ -30,15 +30,6 @@ _SHARDS_PER_SERVER = 2
 _MIN_SHARD_NUMEL = 1 << 16  # fewest parameter values in a shard; below this, synchronization costs more than it gains
 
 
-def reject_unmeasured_local_steps(job: Job) -> None:
-    """Raises ConfigError if ``--pace auto`` has chosen local steps without a trial run. Called in a new run whose
-    model has sparse gradients; ``paceline run`` then restarts with ``--pace sync``. An open run keeps its local steps,
-    since a restart would disconnect its invited machines."""
-    if job.pace.averages_parameters and "pace" in job.auto_options and job.step_times is None and not job.open:
-        what = f"--pace {job.pace} would send whole tables instead of the model's sparse gradients"
-        raise ConfigError(what, options={"pace": "sync"}, refused_flag=f"--pace {job.pace}")
-
-
 def build_optimizer_spec(
     optimizer: optim.Optimizer,
     names: dict[int, str],

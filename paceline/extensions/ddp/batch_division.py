@@ -164,7 +164,9 @@ class BatchDivision:
         if not self._split and self._check is None and isinstance(sampler, SlicedBatches):
             self._check = SampleMixingCheck(models, len(sampler.rows))
 
-    def _decide(self, loss: Tensor, models: Sequence[nn.Module], pause: Callable[[], AbstractContextManager[Any]]) -> None:
+    def _decide(
+        self, loss: Tensor, models: Sequence[nn.Module], pause: Callable[[], AbstractContextManager[Any]]
+    ) -> None:
         dataset = getattr(self._loaders.latest_loader, "dataset", None)
         notes = self._notes_by_dataset
         describe, obstacle = notes.get(id(dataset)) or next(iter(notes.values()), (None, ""))
@@ -184,7 +186,9 @@ class BatchDivision:
             self._split = BatchSplit.PER_WORKER
             note = describe((self._reason or obstacle) * self._job.chooses_batch_split)
         self._is_wanted &= self.is_divided
-        if (self._runtime.propose_batch_split(self._split) is BatchSplit.DIVIDED) != self.is_divided and self._is_possible:
+        if (
+            self._runtime.propose_batch_split(self._split) is BatchSplit.DIVIDED
+        ) != self.is_divided and self._is_possible:
             raise ConfigError(
                 f"this run began with {'divided' if self.is_divided else 'whole'} batches, and must keep them",
                 why="the script's schedule and its position in the epoch depend on that",
@@ -224,7 +228,9 @@ class BatchDivision:
             raise UndividedBatchError(f"the batches cannot be divided, since {obstacle}")
         if obstacle and self._runtime.rank == 0 and not self._log.has_steps_to_replay:
             what = f"--split-batches may change the gradient, since {obstacle}"
-            self._runtime.show_notice(format_warning(what, fix="use --auto, which divides batches only if that is exact"))
+            self._runtime.show_notice(
+                format_warning(what, fix="use --auto, which divides batches only if that is exact")
+            )
 
     def fall_back_after(self, error: Exception) -> None:
         """Raises UndividedBatchError if the script has failed on its first slice, as one with a fixed batch size does."""

@@ -8,7 +8,6 @@ import inspect
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
 import torch
@@ -148,7 +147,9 @@ class LibraryDivider:
         name = f"{package}.trainer.connectors.data_connector._DataConnector._prepare_dataloader"
         _PATCH.wrap(name, self._prepare_lightning_loader)
 
-    def _prepare_lightning_loader(self, original: _Original, connector: Any, loader: Any, shuffle: bool, mode: Any) -> Any:
+    def _prepare_lightning_loader(
+        self, original: _Original, connector: Any, loader: Any, shuffle: bool, mode: Any
+    ) -> Any:
         trainer = connector.trainer
         settings = trainer._accelerator_connector
         if not (isinstance(loader, DataLoader) and settings.is_distributed):
@@ -191,7 +192,9 @@ class LibraryDivider:
         if fabric.world_size > 1 and find_divided_sampler(loader) is None:
             sampler = self._division.divide(loader, loader.batch_sampler, _describe_own_loop(loader, 1, []))
             if sampler is not None:
-                return original(fabric, _with_batch_sampler(loader, sampler), **options | {"use_distributed_sampler": False})
+                return original(
+                    fabric, _with_batch_sampler(loader, sampler), **options | {"use_distributed_sampler": False}
+                )
         return original(fabric, loader, **options)
 
 

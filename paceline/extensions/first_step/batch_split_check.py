@@ -39,7 +39,7 @@ _NUM_SAMPLES = 8  # enough for a triplet loss, and cheaper than a step
 _TIME_BUDGET_S = 120.0
 _PEER_TIMEOUT_S = 20.0  # how long a worker that cannot compare waits for the result of one that can
 _POLL_INTERVAL_S = 0.05
-_BATCH_NORM_REASON = "the model has batch norm"
+_SIZED_BY_SCRIPT_NOTE = "note: the script reads run.num_workers, so --auto changes neither its batch nor its rate"
 # Kind of a ``WholeVsHalvesComparison`` -> why it rules out divided batches
 _REASON_BY_KIND = {
     "equal": "",
@@ -94,7 +94,9 @@ class BatchSplitCheck(Extension):
         self._has_stepped = True
         if not self._worker.batch_split:
             self._propose("the script does not train on a wrapped loader with its model in training mode")
-        self._announce_changed_job()
+        runtime = self._worker.runtime
+        if not runtime.variable_calls.restart_reason and (text := self._describe_changed_job()):
+            runtime.show_notice(text, NOTE_ONCE)
 
     def _propose(self, reason: str) -> None:
         """``reason``: why the batches must not be divided; "" if they may."""
@@ -105,7 +107,7 @@ class BatchSplitCheck(Extension):
     def _find_obvious_reason(self, loader: BatchSharder) -> str:
         layers = (layer for model in self._models for layer in model.modules())
         if any(isinstance(layer, BATCH_NORM_CLASS) and layer.training for layer in layers):
-            return _BATCH_NORM_REASON
+            return "the model has batch norm"
         num_workers = max(self._worker.runtime.num_workers, self._worker.job.min_hosts or 2)
         if 0 < loader.batch_size < MIN_BATCH_SIZE * num_workers:
             return f"a worker would get fewer than {MIN_BATCH_SIZE} samples"
@@ -143,28 +145,23 @@ class BatchSplitCheck(Extension):
             return ComparisonResult(WarningText("the script fails on a batch of one sample"))
         return ComparisonResult()
 
-    def _announce_changed_job(self) -> None:
+    def _describe_changed_job(self) -> str:
+        """Returns the line that says how the job differs from the script's; "" if it does not, or a peer says so."""
         worker = self._worker
         job = worker.job
-        is_reporter = bool(self._reason) if job.chooses_batch_split else worker.rank == 0
-        is_job_kept = worker.batch_split is not BatchSplit.PER_WORKER or self._is_written_for_workers
-        if is_job_kept or not is_reporter or worker.runtime.variable_calls.restart_reason:
-            return
         batch_size, num_batches = self._last_loader
+        if worker.batch_split is BatchSplit.SIZED_BY_SCRIPT:
+            return _SIZED_BY_SCRIPT_NOTE
+        check = worker.runtime.unwrapped_check
+        is_written_for_workers = job.data == "own" or (check is not None and check.has_script_read_num_workers)
+        is_reporter = bool(self._reason) if job.chooses_batch_split else worker.rank == 0 and not is_written_for_workers
+        if worker.batch_split is BatchSplit.DIVIDED or not is_reporter:
+            return ""
         factor = job.batches_per_step or (worker.runtime.num_workers if job.pace.waits_for_all(job.workers) else 1)
+        text = describe_changed_job(batch_size, max(factor, 2), num_batches, self._reason, "an epoch")
         if factor > 1:
-            text = describe_changed_job(batch_size, factor, num_batches, self._reason, "an epoch")
-        elif job.open and job.pace.is_synchronous:
-            text = describe_changed_job(batch_size, 2, num_batches, self._reason, "an epoch")
-            text = text.replace("note: ", "note: with a second worker, ", 1)
-        else:
-            return
-        worker.runtime.show_notice(text, NOTE_ONCE)
-
-    @property
-    def _is_written_for_workers(self) -> bool:
-        check = self._worker.runtime.unwrapped_check
-        return self._worker.job.data == "own" or (check is not None and check.has_script_read_num_workers)
+            return text
+        return text.replace("note: ", "note: with a second worker, ", 1) if job.open and job.pace.is_synchronous else ""
 
 
 def _untested(why: str) -> str:
