@@ -5,8 +5,8 @@
    with each such change.
 3. A waiting machine is not measured. It is tried again after a delay that doubles with each failure, and sooner if the
    others have changed so that it would help.
-4. A change to local steps must last only for LOCAL_STEPS_CONFIRM_S, since steps are slow meanwhile. A change to ``sync``
-   is a change back.
+4. A change to local steps must last only for LOCAL_STEPS_CONFIRM_S, since steps are slow meanwhile. A change to
+   ``sync`` is a change back.
 """
 
 from __future__ import annotations

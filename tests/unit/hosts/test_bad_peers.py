@@ -45,7 +45,8 @@ def encode_conversation(sender: int, message: reduce_scatter.ReducerMessage, pay
     ("message", "payload", "why"),
     [
         (reduce_scatter.GradientShard(0, 1, 7), bytes(128), "nobody expects"),
-        (reduce_scatter.GradientShard(0, 1, 0), bytes(124), "nobody expects"),
+        (reduce_scatter.GradientShard(0, 1, 0), bytes(132), "nobody expects"),
+        (reduce_scatter.GradientShard(0, 1, 0), bytes(124), "124 bytes for 32 values"),
         (reduce_scatter.GradientShard(0, 1, 1), bytes(128), "nobody expects"),
         (reduce_scatter.GradientShard(0, 1, 0), b"", "without values"),
         (reduce_scatter.GradientShard(0, 1, 2**61), b"", "without values"),
@@ -67,7 +68,7 @@ def encode_conversation(sender: int, message: reduce_scatter.ReducerMessage, pay
         ),
         (
             reduce_scatter.CoalescedMessages(
-                0, 1, [reduce_scatter.InlineMessage(reduce_scatter.GradientShard(0, 1, 0), bytes(124))]
+                0, 1, [reduce_scatter.InlineMessage(reduce_scatter.GradientShard(0, 1, 0), bytes(132))]
             ),
             b"",
             "which are not expected",
