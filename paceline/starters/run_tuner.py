@@ -198,12 +198,14 @@ class RunTuner:
         """A run of unknown length is assumed to be at most half over."""
         with self._progress_lock:
             progress = self._progress.compute_progress_line_data()
-        if progress.eta_s is not None and not progress.is_epoch_eta:
-            return progress.eta_s
-        return max(now_s - self._first_step_time_s, progress.eta_s or 0.0, _ASSUMED_REMAINING_STEPS * self._step_s)
+        eta_s = _ASSUMED_REMAINING_STEPS * self._step_s if progress.eta_s is None else progress.eta_s
+        is_known = progress.eta_s is not None and not progress.is_epoch_eta
+        return eta_s if is_known else max(eta_s, now_s - self._first_step_time_s)
 
     def _request_restart(self, change: TuningChange, launcher: LauncherClient) -> None:
         text = f"auto  {change.reason}. For that, the script starts again from a checkpoint"
+        if change.pace == LOCAL_PACE:
+            text += f". To begin that way, add --pace overlap:{LOCAL_PACE.every << change.tuning.doublings}"
         launcher.try_request(messages.UserNotice(text, "adapt"))  # at once, since the launcher ends next
         self._pace_change = change  # before the launcher can end
         if not launcher.try_request(messages.StopForRestart()):

@@ -30,6 +30,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.launcher.forked_process import ForkArguments, report_script_error_exit, use_worker_sys_path
 from paceline.core.memory.run_state import AWAITS_CONNECTION
 from paceline.core.memory.spill_files import total_bytes
+from paceline.core.params.condensed_state import condense_state
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
@@ -160,7 +161,7 @@ def _serve_calls(
     buffers = ProxyModelBuffers(channel)
     runtime = LocalRuntime(
         replace(context, gradient_pusher_class=ProxyGradientPusher),
-        _RemoteScriptState(channel, buffers, parts),
+        _RemoteScriptState(context, channel, buffers, parts),
         get_call_site,
     )
     on_runtime_created(runtime)
@@ -224,8 +225,11 @@ class _RemoteScriptState(ScriptState):
 
     is_script_on_this_host = False
 
-    def __init__(self, channel: WorkerConnection, buffers: ProxyModelBuffers, parts: ProxyParts) -> None:
+    def __init__(
+        self, context: ProcessContext, channel: WorkerConnection, buffers: ProxyModelBuffers, parts: ProxyParts
+    ) -> None:
         super().__init__()
+        self._context = context
         self._parts = parts
         self._channel = channel
         self._model_buffers = buffers
@@ -275,6 +279,13 @@ class _RemoteScriptState(ScriptState):
     def stateful_class_names(self, dist_optimizers: Sequence[HasOptimizer]) -> list[str]:
         return msgspec.convert(self._channel.call_worker(remote_messages.GetStatefulClassNames()).value, list[str])
 
+    @property
+    def _should_condense(self) -> bool:
+        """True if ``--auto`` has chosen local steps for a slow link, which an exact state would block."""
+        job = self._context.job
+        is_remote = not self._context.run_state.is_on_this_host[self._context.rank]
+        return is_remote and "pace" in job.auto_options and job.pace.averages_parameters and job.codec != "none"
+
     def load_state(
         self,
         document: dict[str, Any],
@@ -285,9 +296,24 @@ class _RemoteScriptState(ScriptState):
     ) -> None:
         if name := self._parts.find_on_host(document.get(OWN_PARTS_KEY, ())):
             tensors = {key: tensor for key, tensor in tensors.items() if not is_own_key(key)}
+        elif self._should_condense and 0 < len(document["own"]) <= len(dist_optimizers):
+            document, tensors = _condense_own_states(document, tensors, dist_optimizers)
         document = document | {OWN_PARTS_KEY: [name] if name else []}
         self._channel.call_worker(remote_messages.SetScriptState(self._send_state("keep", document, tensors), with_rng))
         self._model_buffers.receive_buffers()
         # A replayed script joins after its last counted step, so its peer may have more optimizers.
         for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=False):
             dist_optimizer.load_hyperparameters(unpack(settings, tensors))
+
+
+def _condense_own_states(
+    document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]
+) -> tuple[dict[str, Any], TensorsByKey]:
+    """Returns a worker's state with the result of ``condense_state`` for its own optimizers."""
+    condensed = {key: tensor for key, tensor in tensors.items() if not is_own_key(key)}
+    own = []
+    for index, (packed, each) in enumerate(zip(document["own"], dist_optimizers, strict=False)):
+        states = unpack(packed, tensors, copy=False)
+        states = {param: condense_state(each.optimizer, state) for param, state in states.items()}
+        own.append(pack(states, condensed, f"own.{index}"))
+    return document | {"own": own}, condensed

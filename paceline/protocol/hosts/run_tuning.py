@@ -43,8 +43,10 @@ from paceline.protocol.machine_speeds import (
 
 # Codec -> the assumed progress per sample. With local steps, int8 takes less CPU time than bf16.
 PROGRESS_BY_CODEC = {"none": 1.0, "int8": 0.995, "int4": 0.97}
-PROGRESS_BY_CODEC_AT_SYNC = {"none": 1.0, "int8": 0.998, "int4": 0.99}
+PROGRESS_BY_CODEC_AT_SYNC = {"none": 1.0, "int8": 0.995, "int4": 0.99}
 LOCAL_PACE = Overlap(MIN_PERIOD, 1)  # the run can double this period, but not shorten it
+# A longer period loses over a quarter of each sample. A machine that needs one waits instead, if it can.
+MAX_PERIOD_OF_OPTIONAL_MACHINE = 32
 MIN_GAIN = 1.1
 MIN_GAIN_OF_LOCAL_STEPS = 1.2  # they change the model, so a close race goes to ``sync``
 MIN_GAIN_WITHOUT_SPEEDUP = 2.0  # of local steps that do not beat the first machine alone, if no machine can wait
@@ -56,7 +58,6 @@ LINK_MARGIN = 1.5
 BALANCE_EFFICIENCY = 0.92
 FIRST_BALANCE_EFFICIENCY = 0.83
 _MESSAGE_S = 0.0005  # what the hosts add to a round trip
-_RESTART_COPIES = 3  # a restarted worker receives the weights, and Adam's two moments
 
 
 class Tuning(NamedTuple):
@@ -165,9 +166,10 @@ def choose_other_pace(run: RunMeasurement, limits: TuningLimits, current: Tuning
         is_better = _is_measured(run) and MIN_GAIN_OF_WAITING * progress >= staying
         saving = max(1 - staying / progress, MIN_VALUE_OF_SYNC)
     cluster = _as_cluster(estimated, limits.pace)
-    # Without a restart, the run would not keep its current speed either.
+    # Without a restart, the run would still get its best codec, and let slow machines wait.
     remaining_s = run.remaining_s * (predict_progress(estimated, limits, current) / staying if _is_measured(run) else 1)
-    cost_s = run.start_s + _RESTART_COPIES * run.size_bytes / cluster.link_bytes_per_s
+    num_copies = 1 if is_sync else 3  # the weights, and for ``sync`` also Adam's two moments
+    cost_s = run.start_s + num_copies * run.size_bytes / cluster.link_bytes_per_s
     if not is_better or saving * remaining_s < cost_s:
         return None
     tuning = _find_faster(estimated, other, first)
@@ -298,7 +300,8 @@ def _find_best(
 @cache
 def _list_tunings(limits: TuningLimits, codec: str) -> list[tuple[float, Tuning]]:
     """Returns the allowed tunings with their quality, the highest first."""
-    doublings = range(max((MAX_PERIOD // limits.pace.local_steps).bit_length(), 1) if limits.may_double else 1)
+    max_period = MAX_PERIOD_OF_OPTIONAL_MACHINE if limits.min_workers <= 1 or limits.may_move_back else MAX_PERIOD
+    doublings = range(max((max_period // limits.pace.local_steps).bit_length(), 1) if limits.may_double else 1)
     tunings = starmap(Tuning, product(doublings, PROGRESS_BY_CODEC if limits.may_change_codec else [codec]))
     return sorted(((tuning_quality(limits, tuning), tuning) for tuning in tunings), reverse=True)
 

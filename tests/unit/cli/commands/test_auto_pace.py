@@ -45,7 +45,7 @@ def choose(
 def test_line_gives_choice_and_reason() -> None:
     assert choose("codec") == (
         "auto  --pace sync --codec int4: a step computes for 40 ms to 80 ms, and its exchange takes 660 ms, or 95 ms "
-        "with int4 (40.0 Mbit/s, round trip 1 ms); the fastest machine alone would probably reach a loss sooner"
+        "with int4 (40.0 Mbit/s, round trip 1 ms)"
     )
 
 

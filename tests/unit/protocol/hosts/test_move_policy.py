@@ -9,12 +9,13 @@ import pytest
 
 from paceline.events import MachineStatus
 from paceline.paces import Overlap
+from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.hosts.move_policy import START_PATIENCE_S, MovePolicy, RankLocations
 from paceline.protocol.hosts.pace_choice import SIZE_RATIO_BY_CODEC
 from paceline.protocol.hosts.run_tuning import RunMeasurement, Tuning, TuningLimits
 from paceline.protocol.hosts.tuning_policy import TuningPolicy
 
-LIMITS = TuningLimits(pace=Overlap(4, 1), may_double=True, may_change_codec=True)
+LIMITS = TuningLimits(pace=Overlap(4, 1), codec="int8", may_double=True, may_change_codec=True, may_move_back=True)
 SIZE_BYTES = 20_000_000
 BATCH_S = 0.1  # on the first machine, whose ranks take turns
 NUM_RANKS = 3
@@ -38,7 +39,7 @@ class SimulatedRun:
         self.random = random.Random(seed)
         self.guests = dict[str, Guest]()
         self.policy = MovePolicy(frozenset(["first"]), 0.0)
-        self.tuner = TuningPolicy(LIMITS, "int8")
+        self.tuner = TuningPolicy(LIMITS)
         self.active = list[str]()
         self.lines = list[str]()
         self.now_s = 0.0
@@ -100,7 +101,7 @@ class SimulatedRun:
             )
             for name, count, step_s, megabits in rows
         ]
-        return RunMeasurement(machines=machines, size_bytes=SIZE_BYTES)
+        return RunMeasurement(machines=machines, size_bytes=SIZE_BYTES, batch_split=BatchSplit.SIZED_BY_SCRIPT)
 
 
 def start_with(seed: int = 0, **guests: Guest) -> SimulatedRun:

@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 
 from paceline.paces import Overlap, Sync, parse_pace
-from paceline.protocol.hosts.pace_choice import MAX_PERIOD, ClusterMeasurement, Route, choose_pace
+from paceline.protocol.hosts.pace_choice import MAX_PERIOD, ClusterMeasurement, Route, choose_pace, progress_per_sample
 
 
 def measured(mbit_s: float, round_trip_s: float = 1e-4, speeds: Sequence[float] = (1, 1, 1, 1)) -> ClusterMeasurement:
@@ -26,8 +26,11 @@ def measured(mbit_s: float, round_trip_s: float = 1e-4, speeds: Sequence[float] 
     ("cluster", "expected"),
     [
         (measured(10_000), "sync none"),
-        (measured(1000), "sync int8"),
-        (measured(150), "overlap:4:1 int8"),
+        (measured(1000), "sync none"),
+        (replace(measured(1000), hiding_fraction=0), "sync int8"),
+        (measured(150), "sync int4"),
+        (measured(75), "overlap:4:1 int8"),
+        (replace(measured(75), unused_bytes=1_100_000), "sync int4"),
         (measured(40), "overlap:4:1 int4"),
         (measured(10), "overlap:11:1 int4"),
         (measured(40, round_trip_s=0.05), "overlap:11 int4"),
@@ -41,7 +44,7 @@ def test_choice_follows_link(cluster: ClusterMeasurement, expected: str) -> None
 
 
 def test_period_hides_transfer_and_delay_covers_fragment() -> None:
-    for mbit_s, round_trip_s in product((0.001, 0.5, 3, 10, 40, 200), (0, 0.01, 0.07, 0.4, 100)):
+    for mbit_s, round_trip_s in product((0.001, 0.5, 3, 10, 40, 75), (0, 0.01, 0.07, 0.4, 100)):
         cluster = measured(mbit_s, round_trip_s)
         choice = choose_pace(cluster)
         pace, transfer_s = choice.pace, cluster.transfer_s(choice.codec)
@@ -102,3 +105,19 @@ def test_speedup_is_below_one_if_link_or_slow_machines_dominate() -> None:
 def test_allreduce_of_16_bit_gradients_is_predicted_like_that_of_local_steps(codec: str) -> None:
     cluster = replace(measured(100), compressible_bytes=0, half_precision_bytes=1_100_000)
     assert cluster.transfer_s(codec) == cluster.transfer_s(codec, averages_parameters=True)
+
+
+@pytest.mark.parametrize(
+    ("pace", "keeps_batch", "measured_by_workers"),
+    [
+        ("sync", True, {1: 1.0, 2: 1.0, 4: 1.0}),
+        ("sync", False, {1: 1.0, 2: 0.99, 4: 0.91}),
+        ("overlap:4:1", True, {1: 1.0, 2: 0.97, 4: 0.91}),
+        ("overlap:8:1", True, {2: 0.91, 4: 0.81}),
+        ("overlap:32:1", True, {2: 0.78, 4: 0.60}),
+        ("overlap:4:1", False, {1: 1.0, 2: 0.91, 4: 0.62}),
+    ],
+)
+def test_efficiencies_fit_measurements(pace: str, keeps_batch: bool, measured_by_workers: dict[int, float]) -> None:
+    predicted = {n: progress_per_sample(parse_pace(pace), n, keeps_batch=keeps_batch) for n in measured_by_workers}
+    assert predicted == pytest.approx(measured_by_workers, abs=0.04)

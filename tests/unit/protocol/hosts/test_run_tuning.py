@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
 
+import msgspec
 import pytest
 
-from paceline.events import MachineStatus
+from paceline.events import GradientTraffic, MachineStatus
 from paceline.paces import Overlap, Sync
+from paceline.protocol.batch_split import BatchSplit
+from paceline.protocol.hosts.pace_choice import divided_step_s
 from paceline.protocol.hosts.run_tuning import (
     RunMeasurement,
     Tuning,
     TuningChange,
     TuningLimits,
     choose_tuning,
-    is_sync_cheap,
+    with_pace,
+    with_whole_batches,
 )
-from paceline.protocol.hosts.tuning_policy import TuningPolicy, repays_restart
+from paceline.protocol.hosts.tuning_policy import TuningPolicy
 
 MBIT = 125_000
-LIMITS = TuningLimits(pace=Overlap(4, 1), may_double=True, may_change_codec=True, min_workers=1)
+LIMITS = TuningLimits(pace=Overlap(4, 1), codec="int8", may_double=True, may_change_codec=True, min_workers=1)
 START = Tuning(0, "int8")
 HOUR_S = 3600
 
@@ -35,12 +40,15 @@ def cluster(
             ranks=(rank,),
             state="computes",
             step_s=step_s,
+            network=0.5,
             send_bytes_per_s=speed * MBIT,
             receive_bytes_per_s=speed * MBIT,
         )
         for rank, (name, step_s, speed) in enumerate(zip("abcdefgh", steps_s, megabits, strict=False))
     ]
-    return RunMeasurement(**{"machines": machines, "size_bytes": 91_000_000} | fields)
+    return RunMeasurement(
+        **{"machines": machines, "size_bytes": 91_000_000, "batch_split": BatchSplit.SIZED_BY_SCRIPT} | fields
+    )
 
 
 def resizable(steps_s: tuple[float, ...], *, fixed_fraction: float = 0.25, is_balanced: bool = False) -> RunMeasurement:
@@ -49,7 +57,7 @@ def resizable(steps_s: tuple[float, ...], *, fixed_fraction: float = 0.25, is_ba
 
 
 def follow(measure: Callable[[int], RunMeasurement], seconds: int) -> list[tuple[int, TuningChange]]:
-    policy = TuningPolicy(LIMITS, START.codec)
+    policy = TuningPolicy(LIMITS)
     return [(now_s, change) for now_s in range(0, seconds, 5) if (change := policy.update(measure(now_s), now_s))]
 
 
@@ -80,7 +88,7 @@ def test_slow_link_gets_longer_period_and_stronger_codec_and_both_return() -> No
         (
             cluster(steps_s=(3, 3, 9, 3)),
             "c",
-            "it computes a step in 9.0 s instead of 3.0 s, and the run is 2.2× faster",
+            "it computes a step in 9.0 s instead of 3.0 s, and the run is 2.3× faster",
         ),
         (cluster(steps_s=(3, 9, 9, 3)), "bc", "it computes"),
         (cluster(megabits=(95, 95, 95, 1)), "d", "it sends at 1 Mbit/s and receives at 1 Mbit/s"),
@@ -115,10 +123,6 @@ def test_at_sync_only_machines_change() -> None:
     limits = TuningLimits(pace=Sync(), min_workers=1)
     change = choose_tuning(cluster(megabits=(95, 95, 95, 2), size_bytes=4_000_000), limits, START)
     assert ([*change.wait_reasons], change.tuning) == (["d"], START)
-
-
-def test_sync_is_cheap_only_for_small_exchanges() -> None:
-    assert [is_sync_cheap(cluster(size_bytes=size)) for size in (600_000, 91_000_000)] == [True, False]
 
 
 @pytest.mark.slow
@@ -188,17 +192,97 @@ def test_download_that_other_downloads_crowd_out_changes_nothing(megabits: tuple
     assert choose_tuning(cluster((3, None, None, None), megabits, has_hub=True), LIMITS, START) is None
 
 
+# --- sync or local steps ---
+
+AT_SYNC = TuningLimits(pace=Sync(), codec="int4", may_change_codec=True, may_change_pace=True, min_workers=1)
+MINILM = GradientTraffic(45_000_000)  # without its embedding's unused rows
+LORA = {"size_bytes": 1_200_000, "gradient": GradientTraffic(1_200_000)}
+TINY = {"size_bytes": 100_000, "gradient": GradientTraffic(100_000)}
+
+
+def divided(megabits: float, steps_s: tuple[float | None, ...] = (0.75, 0.75), **fields: object) -> RunMeasurement:
+    fields = {"gradient": MINILM, "batch_split": BatchSplit.DIVIDED, "start_s": 10} | fields
+    return cluster(steps_s, (megabits,) * len(steps_s), **fields)
+
+
+def settle(run: RunMeasurement, limits: TuningLimits = AT_SYNC) -> list[str]:
+    """Returns the changes of ten minutes, with the restarts that they need."""
+    policy = TuningPolicy(limits)
+    changes = []
+    for now_s in range(0, 600, 10):
+        if (change := policy.update(run, now_s)) is None:
+            continue
+        if change.pace is not None:
+            policy.restart(with_pace(policy.limits, change.pace), change.tuning)
+        changes.append(change.kind if change.kind != "milder" and not change.pace else change.reason.partition(":")[0])
+        if change.wait_reasons:
+            break
+    return changes
+
+
 @pytest.mark.parametrize(
-    ("trained_s", "eta_s", "is_epoch_eta", "expected"),
+    ("run", "expected"),
     [
-        (30, 300, False, True),
-        (3000, 290, False, False),  # the run is nearly over
-        (30, 300, True, True),  # this epoch alone is long enough
-        (30, 10, True, False),
-        (300, 10, True, True),
-        (290, None, False, False),
-        (300, None, False, True),
+        pytest.param(divided(950), [], id="gigabit"),
+        pytest.param(divided(950, (0.75,) * 4), [], id="four_machines"),
+        pytest.param(divided(95, **LORA), ["averages at every step with int8"], id="lora"),
+        pytest.param(divided(950, **LORA), ["averages at every step without a codec"], id="lora_gigabit"),
+        pytest.param(divided(95, (1.7, 1.7)), [], id="backward_hides_used_rows"),
+        pytest.param(
+            divided(95, (1.7, 1.7), gradient=GradientTraffic(91_000_000)),
+            ["averages every 4 steps with int8"],
+            id="tied_table",
+        ),
+        pytest.param(
+            divided(95, (1.7, 1.7), gradient=GradientTraffic(45_000_000, early_fraction=0)),
+            ["averages every 4 steps with int8"],
+            id="gpu",
+        ),
+        pytest.param(divided(95, batch_split=BatchSplit.PER_WORKER), [], id="whole_batches_hide_more"),
+        pytest.param(divided(95), ["averages every 4 steps with int4"], id="slow_link"),
+        pytest.param(divided(95, (0.75, None)), ["averages every 4 steps with int4"], id="before_first_step"),
+        pytest.param(divided(95, remaining_s=20), [], id="nearly_over"),
+        pytest.param(divided(2), ["without ['b']"], id="hopeless_link"),
+        pytest.param(
+            divided(95, gradient=GradientTraffic(1_000, 500_000)),
+            ["averages at every step without a codec"],
+            id="sparse",
+        ),
+        pytest.param(divided(95, (0.001, 0.001), **TINY), ["without ['b']"], id="tiny"),
+        pytest.param(divided(500, other_arithmetic_hosts="b"), ["averages every 4 steps with int8"], id="star"),
+        pytest.param(divided(950, other_arithmetic_hosts="b", **LORA), [], id="star_keeps_its_codec"),
     ],
 )
-def test_restart_for_sync_needs_long_remainder(trained_s, eta_s, is_epoch_eta, expected):
-    assert repays_restart(start_s=20, trained_s=trained_s, eta_s=eta_s, is_epoch_eta=is_epoch_eta) == expected
+def test_run_leaves_sync_only_for_clear_gain_and_does_not_swing(run: RunMeasurement, expected: list[str]) -> None:
+    assert settle(run) == expected
+
+
+def test_run_returns_to_sync_on_recovered_link_if_enough_is_left() -> None:
+    limits = with_pace(AT_SYNC, Overlap(4, 1))
+    assert settle(divided(950, remaining_s=600), limits) == ["averages at every step with int4"]
+    assert not any("every step" in change for change in settle(divided(950, remaining_s=60), limits))
+
+
+@pytest.mark.parametrize(
+    ("step_s", "may_move_back", "changes"), [(0.75, False, 1), (0.75, True, 0), (0.0003, False, 0)]
+)
+def test_fixed_ranks_on_hopeless_link_take_local_steps_as_last_resort(
+    step_s: float, may_move_back: bool, changes: int
+) -> None:
+    run = divided(2, (step_s, step_s), batch_split=BatchSplit.SIZED_BY_SCRIPT)
+    assert len(settle(run, replace(AT_SYNC, min_workers=math.inf, may_move_back=may_move_back))) == changes
+
+
+@pytest.mark.parametrize(("shares", "is_balanced"), [((0.5, 0.5), False), ((0.7, 0.3), True)])
+def test_whole_steps_do_not_depend_on_shares(shares: tuple[float, ...], is_balanced: bool) -> None:
+    machines = [
+        msgspec.structs.replace(machine, step_s=divided_step_s(machine.step_s, share), samples_per_s=share)
+        for machine, share in zip(cluster((1, 2)).machines, shares, strict=True)
+    ]
+    assert [each.step_s for each in with_whole_batches(machines, is_balanced=is_balanced)] == pytest.approx([1, 2])
+
+
+@pytest.mark.parametrize(("slow_s", "kind"), [(1.5, "balance"), (9, "without ['b']")])
+def test_machine_with_divided_batches_stays_while_its_share_pays(slow_s: float, kind: str) -> None:
+    ranges_s = {"a": (0.1, 0.75), "b": (slow_s / 8, slow_s)}
+    assert settle(divided(950, (0.75, slow_s), step_ranges_s=ranges_s))[0] == kind
