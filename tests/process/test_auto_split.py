@@ -48,6 +48,8 @@ for epoch in range({EPOCHS}):
     for numbers, inputs, targets in loader:
         outputs = model(inputs)
         loss = cross_entropy(outputs, targets, reduction="sum" if kind == "sum" else "mean")
+        if kind == "class weights":  # of the class that the sorted halves lack
+            loss = cross_entropy(outputs, targets, weight=torch.tensor([1, 5, 1]).double()) / 2
         if kind == "contrastive":
             loss = loss + cross_entropy(outputs @ outputs.T, torch.arange(len(inputs)))
         if kind == "squeezed":
@@ -161,6 +163,7 @@ def test_slower_worker_gets_smaller_slices(runner: Runner) -> None:
             "batch 12 becomes 24, 61 steps an epoch become 31; batches are not divided, since the loss or",
         ),
         ("batch norm", "60 steps an epoch become 30; batches are not divided, since the model has batch norm"),
+        ("class weights", "since the loss has class weights"),
         ("sum", "since the loss is a sum over the batch"),
         ("tiny", "batch 2 becomes 4, 361 steps an epoch become 181; batches are not divided, since a worker would get"),
         ("squeezed", "since the script fails on a batch of one sample"),

@@ -135,6 +135,8 @@ class BatchSplitCheck(Extension):
                 break
         else:
             return ComparisonResult(skip_reason="the gradients are not finite, or the script skips batches")
+        if sketches[0].has_class_weights:
+            return ComparisonResult(WarningText("the loss has class weights"))
         # Slices weigh by their samples, which is close enough for a mean over tokens.
         is_token_mean = relation.kind == "weights" and relation.suspect_names
         if relation.kind != "equal" and not is_token_mean:

@@ -41,6 +41,7 @@ from paceline.paces import Sync
 BATCH_NORM_CLASS = nn.modules.batchnorm._BatchNorm
 EVAL_LOOP_REASON = "the loop over the loader began like an evaluation, with the model in eval mode or without gradients"
 NO_BACKWARD_REASON = "the script computed no gradient in its loop over the loader"
+_MEAN_REDUCTION = 1  # in the nodes of torch's losses
 _MAX_BATCHES_BEFORE_STEP = 40  # maximum number of batches that a script may read before its first step
 _MAX_BATCHES_AFTER_STEP = 8  # the same limit once one of several optimizers has stepped
 
@@ -129,7 +130,7 @@ class ForkGradientRecorder:
         worker.__class__ = IsolatedWorker
         vars(worker)["gradient_recorder"] = self
         _isolate_runtime(worker)
-        _disable_amp_and_compile(self._record_if_loss_is_divided)
+        _disable_amp_and_compile(self._record_loss)
 
     def feed_batches(self, batches: Iterator[tuple[Any, float]]) -> Iterator[Any]:
         """Yields batches to the script, until it has stepped each optimizer."""
@@ -167,13 +168,14 @@ class ForkGradientRecorder:
                     parameter.grad
                 )
 
-    def _record_if_loss_is_divided(self, loss: Any) -> None:
-        """Records, before each backward pass, whether the script has divided the loss by its number of samples."""
+    def _record_loss(self, loss: Any) -> None:
+        """Records, before each backward pass, how the script has averaged its loss."""
         self._has_run_backward = True
+        sketch = self._gradient_sketch
         with _disable_current_modes():
-            self._gradient_sketch.is_loss_divided_by_samples |= isinstance(loss, Tensor) and _is_loss_divided_by_value(
-                loss, self._gradient_sketch.num_samples
-            )
+            if isinstance(loss, Tensor):
+                sketch.is_loss_divided_by_samples |= _is_loss_divided_by_value(loss, sketch.num_samples)
+                sketch.has_class_weights |= _has_class_weights(loss)
 
     @_disable_current_modes()
     def record_gradients_at_clip(self, parameters: Iterable[Tensor]) -> None:
@@ -367,6 +369,18 @@ def _is_loss_divided_by_value(loss: Tensor, divisor: float) -> bool:
                 node._saved_other is not None and node._saved_other.numel() == 1 and float(node._saved_other) == divisor
             )
         if type(node).__name__ == "AddBackward0":
+            nodes += [parent for parent, _ in node.next_functions]
+    return False
+
+
+def _has_class_weights(loss: Tensor) -> bool:
+    """True if a term of the loss is a cross-entropy with class weights, which a few samples may not reveal."""
+    nodes: list[Any] = [loss.grad_fn]
+    while nodes:
+        name = type(node := nodes.pop()).__name__
+        if name.startswith("NllLoss") and node._saved_weight is not None and node._saved_reduction == _MEAN_REDUCTION:
+            return True
+        if name in ("AddBackward0", "MulBackward0", "DivBackward0") and not node._input_metadata[0].shape:
             nodes += [parent for parent, _ in node.next_functions]
     return False
 

@@ -39,6 +39,7 @@ class GradientSketch(msgspec.Struct):
     candidate_divisors: dict[str, float] = {}  # possible divisors of the loss, as Python expressions -> their values
     dtype_epsilon: float = 0.0  # machine epsilon of the model's least precise dtype
     is_loss_divided_by_samples: bool = False  # True if the script has divided its loss by its number of samples
+    has_class_weights: bool = False
     batch_fingerprint: int = 0  # a hash of the first batch
     # Gradients of a second batch, used to detect state kept between batches.
     grads_at_second_step: ProjectionsByName = {}
