@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import replace
 
 from paceline.config import NEVER, Job
@@ -57,7 +58,8 @@ def _may_change_pace(job: Job) -> bool:
 class RunTuner:
     """Follows a run through its restarts. Call ``begin`` before each start."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, before_restart: Callable[[LauncherClient], None]) -> None:
+        self._before_restart = before_restart
         self._policy = TuningPolicy(TuningLimits(pace=job.pace, codec=job.codec))
         self._pace_change: TuningChange | None = None  # from the request to stop until the next start
         self._has_refused_local_steps = False
@@ -73,7 +75,7 @@ class RunTuner:
         limits = TuningLimits(
             pace=job.pace,
             codec=job.codec,
-            may_double=chooses_pace and job.pace.averages_parameters,
+            may_double=chooses_pace,
             may_change_codec="codec" in job.auto_options and not job.servers,
             may_change_pace=_may_change_pace(job) and not self._has_refused_local_steps,
             may_move_back=job.open and (job.min_hosts or 1) == 1,
@@ -207,6 +209,7 @@ class RunTuner:
         if change.pace == LOCAL_PACE:
             text += f". To begin that way, add --pace overlap:{LOCAL_PACE.every << change.tuning.doublings}"
         launcher.try_request(messages.UserNotice(text, "adapt"))  # at once, since the launcher ends next
+        self._before_restart(launcher)
         self._pace_change = change  # before the launcher can end
         if not launcher.try_request(messages.StopForRestart()):
             self._pace_change = None

@@ -89,6 +89,6 @@ def _options_that_send_less(job: Job) -> dict[str, str]:
         return {"pace": ":".join([name, str(2 * job.pace.local_steps), *others])}
     if is_chosen_by_auto:
         return {} if job.codec in ("int4", "int2") else {"codec": "int4"}
-    if job.split_batches or job.stages > 1 or job.server_hosts > 1:  # these need a gradient in each step
+    if job.stages > 1 or job.server_hosts > 1:  # these need a gradient in each step
         return {"codec": "auto"} if job.codec == "none" else {}
     return {"pace": "auto", "codec": "auto"}

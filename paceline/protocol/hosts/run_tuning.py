@@ -180,7 +180,7 @@ def choose_other_pace(run: RunMeasurement, limits: TuningLimits, current: Tuning
 
 def with_pace(limits: TuningLimits, pace: Pace) -> TuningLimits:
     codec = first_codec(pace) if limits.may_change_codec else limits.codec
-    return replace(limits, pace=pace, codec=codec, may_double=pace.averages_parameters)
+    return replace(limits, pace=pace, codec=codec)
 
 
 def _are_local_steps_needed(run: RunMeasurement, limits: TuningLimits, at_sync: float, local: float) -> bool:
@@ -301,7 +301,8 @@ def _find_best(
 def _list_tunings(limits: TuningLimits, codec: str) -> list[tuple[float, Tuning]]:
     """Returns the allowed tunings with their quality, the highest first."""
     max_period = MAX_PERIOD_OF_OPTIONAL_MACHINE if limits.min_workers <= 1 or limits.may_move_back else MAX_PERIOD
-    doublings = range(max((max_period // limits.pace.local_steps).bit_length(), 1) if limits.may_double else 1)
+    may_double = limits.may_double and limits.pace.averages_parameters
+    doublings = range(max((max_period // limits.pace.local_steps).bit_length(), 1) if may_double else 1)
     tunings = starmap(Tuning, product(doublings, PROGRESS_BY_CODEC if limits.may_change_codec else [codec]))
     return sorted(((tuning_quality(limits, tuning), tuning) for tuning in tunings), reverse=True)
 

@@ -48,6 +48,17 @@ class RankTracker:
     def drop(self, rank: int, rejoin_delay_s: float = RESTART_DELAY_S) -> None:
         self._rejoin_delay_s_by_dropped_rank.setdefault(rank, rejoin_delay_s)
 
+    def drop_newcomers(self, launcher: LauncherClient) -> None:
+        """Ends the workers that are still joining, since a stop would wait for their downloads."""
+        if self._cluster.table.has_fixed_ranks:
+            return
+        for rank in [*self._untrained_ranks]:
+            owner = self.member_by_rank[rank]
+            reason = "it joins after the restart"
+            self._forget(rank)  # its process will end with an error
+            self.drop(rank)
+            launcher.try_request(messages.HostStatusChanged(rank, owner.name, is_reconnected=False, reason=reason))
+
     def on_trained(self, rank: int) -> None:
         self._starting_ranks.discard(rank)
         if rank in self._untrained_ranks:

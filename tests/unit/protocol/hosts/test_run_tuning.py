@@ -194,7 +194,7 @@ def test_download_that_other_downloads_crowd_out_changes_nothing(megabits: tuple
 
 # --- sync or local steps ---
 
-AT_SYNC = TuningLimits(pace=Sync(), codec="int4", may_change_codec=True, may_change_pace=True, min_workers=1)
+AT_SYNC = replace(LIMITS, pace=Sync(), codec="int4", may_change_pace=True)
 MINILM = GradientTraffic(45_000_000)  # without its embedding's unused rows
 LORA = {"size_bytes": 1_200_000, "gradient": GradientTraffic(1_200_000)}
 TINY = {"size_bytes": 100_000, "gradient": GradientTraffic(100_000)}
