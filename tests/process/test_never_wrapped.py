@@ -1,4 +1,4 @@
-"""A script that trains without ``run.wrap`` is warned while it trains, and a correct one is not."""
+"""A plain script never trains as separate copies. One that imports paceline and never wraps is warned."""
 
 import signal
 
@@ -29,10 +29,45 @@ def share(model):
 
 
 @pytest.mark.slow
+def test_plain_script_runs_on_one_worker_with_checkpoints(runner: Runner) -> None:
+    ended = runner.run(PLAIN + "train()", "--checkpoint-every=10")
+    assert (ended.code, ended.summary["steps"]) == (0, 20), ended.err
+    assert "1 worker " in ended.err
+    assert "checkpoint of step 20" in ended.err
+    assert "warning" not in ended.err
+
+
+@pytest.mark.long
+def test_check_tries_plain_script_on_one_worker(runner: Runner) -> None:
+    runner.write("train.py", PLAIN + "train()")
+    ended = runner.paceline("check", "train.py")
+    assert (ended.code, "with 1 worker" in ended.out + ended.err) == (0, True), ended.out + ended.err
+
+
+@pytest.mark.long
+def test_plain_loop_that_source_hides_starts_again_on_one_worker(runner: Runner) -> None:
+    runner.write("hidden.py", PLAIN)
+    ended = runner.run("__import__('hid' + 'den').train()")
+    assert (ended.code, ended.summary["steps"]) == (0, 20), ended.err
+    assert "add --workers 1" in ended.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [("--workers", "2"), pytest.param(("--hosts", "localhost:2"), marks=pytest.mark.long)]
+)
+def test_plain_script_on_several_workers_ends_with_lines_to_add(options: tuple[str, ...], runner: Runner) -> None:
+    ended = runner.run(PLAIN + "train()\nopen('trained', 'w').close()", *options)
+    assert ended.code == 2
+    assert "import paceline\n    model, optimizer, loader = paceline.wrap(model, optimizer, loader)" in ended.err
+    assert not (runner.cwd / "trained").exists()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), pytest.param(("--hosts", "localhost:2"), marks=pytest.mark.long)])
 def test_unwrapped_script_warns_once_before_exit(options: tuple[str, ...], runner: Runner) -> None:
     waits = "import os, select\ntrain()\nwhile not os.path.exists('end'):\n    select.select([], [], [], 0.05)\n"
-    running = runner.start_run(PLAIN + waits, *options)
+    running = runner.start_run("import paceline" + PLAIN + waits, *options)
     running.wait_for_output(WARNING)
     runner.write("end", "")
     ended = running.end()
@@ -42,7 +77,7 @@ def test_unwrapped_script_warns_once_before_exit(options: tuple[str, ...], runne
 
 @pytest.mark.slow
 def test_ctrl_c_and_resume_explain_why_unwrapped_script_has_no_checkpoint(runner: Runner) -> None:
-    running = runner.start_run(PLAIN + "while True:\n    train()\n")
+    running = runner.start_run("import paceline" + PLAIN + "while True:\n    train()\n")
     running.wait_for_output(WARNING)
     running.signal(signal.SIGINT)
     stopped = running.end()

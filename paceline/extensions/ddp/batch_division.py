@@ -233,7 +233,7 @@ class BatchDivision:
             )
 
     def fall_back_after(self, error: Exception) -> None:
-        """Raises UndividedBatchError if the script has failed on its first slice, as one with a fixed batch size does."""
+        """Raises UndividedBatchError if the script has failed on its first slice, as with a fixed batch size."""
         is_own = isinstance(error, PacelineError) and not isinstance(error, ConfigError)
         if self._check is not None and not (self._job.split_batches or is_own or isinstance(error, ReplayError)):
             self._check = None

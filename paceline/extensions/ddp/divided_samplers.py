@@ -20,8 +20,8 @@ _SAMPLERS = (*_SEEDED_SAMPLERS, "RandomSampler", "SubsetRandomSampler", "Weighte
 
 
 class DividedSampler(ABC):
-    """Gives this rank its part of the batches of ``batch_sampler``. The attributes are those that Accelerate reads from its own
-    ``BatchSamplerShard``."""
+    """Gives this rank its part of the batches of ``batch_sampler``. The attributes are those that Accelerate reads from
+    its own ``BatchSamplerShard``."""
 
     split_batches = True
 

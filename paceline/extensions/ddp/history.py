@@ -28,8 +28,16 @@ FIRST_STEP_CALL = "the reads of p.grad in the first step"
 BROADCAST_CALL = "the broadcast of DistributedDataParallel's buffers"
 COMPARISON_CALL = "the comparison of DistributedDataParallel's buffers"
 NORM_CALL = "clip_grad_norm_"
-# With local steps, paceline makes these calls at other times than with ``sync``, or never. A resume may change the mode.
-PACE_CALLS = (AVERAGE_CALL, SHARED_AVERAGE_CALL, SOURCE_CALL, FIRST_STEP_CALL, BROADCAST_CALL, COMPARISON_CALL, NORM_CALL)
+# With local steps, these calls come at other times than with ``sync``, or never. A resume may change the mode.
+PACE_CALLS = (
+    AVERAGE_CALL,
+    SHARED_AVERAGE_CALL,
+    SOURCE_CALL,
+    FIRST_STEP_CALL,
+    BROADCAST_CALL,
+    COMPARISON_CALL,
+    NORM_CALL,
+)
 
 
 class CallRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):

@@ -60,6 +60,7 @@ _LIBRARIES = {
     "trainer.py": ["transformers", "accelerate"],
     "lightning_module.py": ["lightning"],
     "fabric_loop.py": ["lightning"],
+    "one_process_job.py": ["transformers", "accelerate", "lightning", "trl"],
     **PROGRAMS,
     **RARE_PROGRAMS,
 }

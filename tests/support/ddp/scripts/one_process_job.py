@@ -59,6 +59,26 @@ def train_with_trainer(model, _):
     return trainer.lr_scheduler.last_epoch
 
 
+def train_with_trl(model, _):
+    import datasets
+    import tiny_data
+    import trl
+
+    sizes = {"per_device_train_batch_size": BATCH, "gradient_accumulation_steps": ACCUMULATE}
+    args = trl.SFTConfig("out", optim="sgd", learning_rate=0.1, num_train_epochs=EPOCHS, bf16=False, **sizes)
+    texts = datasets.Dataset.from_dict({"text": tiny_data.sentences(len(ROWS), seed=0)})
+    trainer = trl.SFTTrainer(model, args, train_dataset=texts, processing_class=tiny_data.transformers_tokenizer())
+    output = trainer.train()
+    return [output.global_step, output.training_loss]
+
+
+def make_language_model():
+    import tiny_data
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    return LlamaForCausalLM(LlamaConfig(**tiny_data.transformer_sizes(), eos_token_id=2))
+
+
 def train_with_lightning(model, loader):
     import lightning
 
@@ -118,6 +138,6 @@ def train_with_fabric(model, loader):
 
 if LOSS == "fixed_size":
     ROWS = ROWS[: 8 * BATCH]
-trained = Model()
+trained = make_language_model() if LIBRARY == "trl" else Model()
 counters = globals()[f"train_with_{LIBRARY}"](trained, DataLoader(ROWS, BATCH, shuffle=True))
 results.write(trained, counters=counters)
