@@ -29,7 +29,7 @@ SLOW_LIBRARIES = (
     *("accelerate", "datasets", "deepspeed", "huggingface_hub", "lightning", "lightning_fabric", "pytorch_lightning"),
     *("ray", "transformers", "webdataset"),
 )
-OBJECT_LIBRARIES = ("torch", "datasets", "lightning", "collections", "multiprocessing")
+OBJECT_LIBRARIES = ("torch", "datasets", "lightning", "transformers", "accelerate", "collections", "multiprocessing")
 # Name -> the first version of torch that has it, and the first that has dropped it.
 TORCH_VERSIONS = {
     "torch._C._autograd._top_saved_tensors_default_hooks": ("2.7", "3"),
@@ -105,8 +105,9 @@ def test_private_attributes_of_library_objects_are_in_library_sources() -> None:
     search = ["grep", "-rhoE", "--include=*.py", "--include=*.pyi", r"\b_\w+", *folders]
     known = {*subprocess.check_output(search, text=True, env=os.environ | {"LC_ALL": "C"}).split()}
     multiplication = (torch.ones(1, requires_grad=True) * torch.ones(1)).grad_fn
+    loss = torch.nn.functional.cross_entropy(torch.ones(1, 2, requires_grad=True), torch.tensor([0])).grad_fn
     groups = torch.distributed.ProcessGroup, torch.distributed.ProcessGroupGloo
-    owners = os, sys, atexit, runpy, threading, torch, torch._C, multiplication, *groups
+    owners = os, sys, atexit, runpy, threading, torch, torch._C, multiplication, loss, *groups
     known |= {name for owner in owners for name in dir(owner)}
     known |= {part for names in list_names_by_library().values() for name in names for part in name.split(".")}
     read = set()

@@ -125,7 +125,7 @@ class BatchDivision:
         """Returns the sampler to use in place of ``batch_sampler``, which has the batches of a single process. Returns
         None to leave the loader to its library. ``obstacle``: the adapter's own reason for that."""
         rank, num_ranks = self._runtime.rank, self._job.workers
-        sampler = None
+        sampler: DividedSampler | None = None
         if self.may_divide() and not (obstacle := obstacle or find_loader_obstacle(loader, batch_sampler)):
             obstacle = self._find_obstacle_to_slices(batch_sampler.batch_size, script)
             is_better = script.num_accumulated % num_ranks == 0 or obstacle

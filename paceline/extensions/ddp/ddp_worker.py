@@ -51,6 +51,7 @@ from paceline.extensions.ddp.subclass_batches import follow_loader_subclasses
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.extensions.ddp.unknown_updates import trains_nothing
 from paceline.extensions.ddp.weight_edits import WeightEditTracker
+from paceline.system import thread_share
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # size limit for recording one output tensor of a model
 _EVALUATION_LABEL = "what follows from an evaluation"
@@ -136,6 +137,7 @@ class DdpWorker(Worker):
         # The samples of the forward passes with autograd since the last step: [in evaluation mode, in training mode].
         self._samples_by_mode = [0, 0]
         self._syncs_gradients = True
+        self._num_threads = torch.get_num_threads()
         self._loss: Tensor | None = None
         self._has_replayed_gradients = False
         self._has_replayed_evaluation = False
@@ -255,11 +257,18 @@ class DdpWorker(Worker):
             self.local_rank_change.check_given_ranks(self._loaders.list_shard_indices())
         self.fallback.check_for_unknown_updates(self._gradient_averager)
         self.wrap_new_optimizers()
+        self._follow_thread_share()
         self.division.before_forward(self.models)
         self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
         with suppress(ConfigError):
             self._samples_by_mode[any(model.training for model in self.models)] += count_samples(inputs)
+
+    def _follow_thread_share(self) -> None:
+        """Takes over the cores of ranks that have moved to another machine, unless the script has set its threads."""
+        if thread_share.num_threads not in (0, self._num_threads) and torch.get_num_threads() == self._num_threads:
+            self._num_threads = thread_share.num_threads
+            torch.set_num_threads(self._num_threads)
 
     def _before_plain_forward(self, inputs: Any) -> None:
         if torch.is_grad_enabled():

@@ -107,7 +107,7 @@ def find_loader_obstacle(loader: DataLoader[Any], batch_sampler: Any) -> str:
         kind = type(sampler)
         if kind.__name__ not in names or kind.__module__.partition(".")[0] not in _KNOWN_PACKAGES:
             return f"the loader uses {kind.__name__}"
-    return "the data set is smaller than a batch" * (len(batch_sampler.sampler) < batch_sampler.batch_size)
+    return "the data set is smaller than a batch" if len(batch_sampler.sampler) < batch_sampler.batch_size else ""
 
 
 def find_divided_sampler(loader: DataLoader[Any] | None) -> DividedSampler | None:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from paceline.cli.parsing.command_line import parse_command_line
 from paceline.cli.main import run_command_line
 from paceline.cli.parsing.options import resolve_options
 from paceline.cli.parsing.script import resolve_new_run
@@ -100,6 +101,24 @@ def test_plain_script_counts_as_wrap_with_option_that_needs_it() -> None:
     job = resolve_new_run(["train.py"], {"pace": "async"})[0].to_job("train")
     assert not job.is_ddp_script
     assert "--pace async needs a script that calls run.wrap" in library_warnings(job, SCRIPT)[0]
+
+
+def test_plain_script_with_own_loop_is_refused_with_option_that_needs_wrap() -> None:
+    write("train.py", "loss.backward()")
+    with pytest.raises(UsageError, match="--pace async does not work with this plain script"):
+        resolve_new_run(["train.py"], {"pace": "async"})[0].to_job("train")
+
+
+@pytest.mark.parametrize(("flags", "num_workers"), [({}, 2), ({"min_hosts": "3"}, 3), ({"workers": "4"}, 4)])
+def test_open_gives_unchanged_script_a_worker_for_each_machine(flags: dict[str, str], num_workers: int) -> None:
+    assert resolve_new_run(["train.py"], {"open": True, **flags})[0].to_job("train").workers == num_workers
+
+
+@pytest.mark.parametrize(("flag", "kind"), [("--workers", "trainer"), ("--nproc_per_node", "ddp")])
+def test_auto_keeps_job_of_launcher_whose_flag_counts_the_workers(flag: str, kind: str) -> None:
+    write("train.py", "from transformers import Trainer")
+    _, arguments, flags = parse_command_line(["run", "--auto", flag, "2", "train.py"])
+    assert resolve_new_run(arguments, flags, accepts_auto=True)[0].values["script_kind"] == kind
 
 
 def test_derived_settings_survive_config_file_and_replace() -> None:
