@@ -494,6 +494,7 @@ DIVIDED_BATCHES = Patch(
         "lightning.pytorch pytorch_lightning", "trainer.connectors.data_connector._DataConnector._prepare_dataloader"
     ),
     *_in_each("lightning.fabric lightning_fabric", "Fabric._setup_dataloader"),
+    optional=("transformers.trainer:Trainer._finalize_training",),
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports one of these libraries",
     why="with --auto or --split-batches, the workers divide each step that the script would take in one process",
 )

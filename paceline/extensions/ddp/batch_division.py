@@ -10,7 +10,7 @@ import ast
 import linecache
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 
 from paceline.core.process.user_traceback import list_user_globals
 from paceline.core.worker.runtime import WorkerRuntime
-from paceline.errors import ConfigError, PacelineError, ReplayError, UndividedBatchError, format_warning
+from paceline.errors import ConfigError, PacelineError, UndividedBatchError, format_warning
 from paceline.extensions.ddp.divided_samplers import (
     DealtBatches,
     DividedSampler,
@@ -85,6 +85,8 @@ class BatchDivision:
         self._split = BatchSplit.UNDECIDED
         self._sampler: DividedSampler | None = None
         self._check: SampleMixingCheck | None = None
+        self._checked_batch = 0
+        self.pause_averaging: Callable[[], AbstractContextManager[Any]] = nullcontext  # around the check's passes
         self._counts_values = False
         self._gradient_hooks = ExitStack()
         self.batch_weight = 1.0
@@ -158,21 +160,29 @@ class BatchDivision:
     # --- the first batch ---
 
     def before_forward(self, models: Sequence[nn.Module]) -> None:
+        if self._split or self._checked_batch == self._loaders.num_training_batches:
+            return
+        self._checked_batch = self._loaders.num_training_batches
+        if self._check is not None:  # of an evaluation without ``no_grad``
+            self._check.close()
         sampler = find_divided_sampler(self._loaders.latest_loader)
-        if sampler is not None:
-            self._sampler = sampler
-        if not self._split and self._check is None and isinstance(sampler, SlicedBatches):
-            self._check = SampleMixingCheck(models, len(sampler.rows))
+        self._check = SampleMixingCheck(models, len(sampler.rows)) if isinstance(sampler, SlicedBatches) else None
 
-    def _decide(
-        self, loss: Tensor, models: Sequence[nn.Module], pause: Callable[[], AbstractContextManager[Any]]
-    ) -> None:
+    def before_step(self) -> None:
+        """Decides for a script that has not called ``Tensor.backward``."""
+        self._follow_loader(None, [])
+
+    def _follow_loader(self, loss: Tensor | None, models: Sequence[nn.Module]) -> None:
+        self._sampler = find_divided_sampler(self._loaders.latest_loader) or self._sampler
+        if not self._split:
+            self._decide(loss, models)
+
+    def _decide(self, loss: Tensor | None, models: Sequence[nn.Module]) -> None:
         dataset = getattr(self._loaders.latest_loader, "dataset", None)
         notes = self._notes_by_dataset
         describe, obstacle = notes.get(id(dataset)) or next(iter(notes.values()), (None, ""))
         if self._sampler is not None:
-            with pause():
-                self._agree_on_trial(*self._check_loss(loss, models))
+            self._agree_on_trial(*self._check_loss(loss, models))
             self._split = BatchSplit.DIVIDED
             parts = "accumulated batches" if isinstance(self._sampler, DealtBatches) else "samples"
             note = f"note: the workers divide the {parts} of each step, so the script keeps its steps and schedule"
@@ -186,9 +196,8 @@ class BatchDivision:
             self._split = BatchSplit.PER_WORKER
             note = describe((self._reason or obstacle) * self._job.chooses_batch_split)
         self._is_wanted &= self.is_divided
-        if (
-            self._runtime.propose_batch_split(self._split) is BatchSplit.DIVIDED
-        ) != self.is_divided and self._is_possible:
+        is_run_divided = self._runtime.propose_batch_split(self._split) is BatchSplit.DIVIDED
+        if self._is_possible and is_run_divided != self.is_divided:
             raise ConfigError(
                 f"this run began with {'divided' if self.is_divided else 'whole'} batches, and must keep them",
                 why="the script's schedule and its position in the epoch depend on that",
@@ -197,11 +206,13 @@ class BatchDivision:
         if note and self._runtime.rank == 0 and not self._log.has_steps_to_replay:
             self._runtime.show_notice(note, "note")
 
-    def _check_loss(self, loss: Tensor, models: Sequence[nn.Module]) -> tuple[str, bool]:
+    def _check_loss(self, loss: Tensor | None, models: Sequence[nn.Module]) -> tuple[str, bool]:
         """Returns why the loss cannot be divided, and whether it averages over other things than samples."""
         check, self._check = self._check, None
-        if check is None or not isinstance(self._sampler, SlicedBatches):
+        if not isinstance(self._sampler, SlicedBatches):
             return "", False
+        if check is None or loss is None:
+            return UNKNOWN_LOSS, False
         try:
             if (means := find_means(loss.grad_fn) if loss.grad_fn and loss.numel() == 1 else None) is None:
                 return UNKNOWN_LOSS * (not self.is_token_sum), False
@@ -209,7 +220,8 @@ class BatchDivision:
                 return "", False
             obstacle = self._find_obstacle_to_slices(self._sampler.batch_size, ScriptJob(models=models))
             if not (obstacle or self._log.has_steps_to_replay):
-                obstacle = check.find_obstacle(loss, means)
+                with self.pause_averaging():
+                    obstacle = check.find_obstacle(loss, means)
             return obstacle, any(mean.count != len(self._sampler.rows) for mean in means)
         finally:
             check.close()
@@ -234,21 +246,18 @@ class BatchDivision:
 
     def fall_back_after(self, error: Exception) -> None:
         """Raises UndividedBatchError if the script has failed on its first slice, as with a fixed batch size."""
-        is_own = isinstance(error, PacelineError) and not isinstance(error, ConfigError)
-        if self._check is not None and not (self._job.split_batches or is_own or isinstance(error, ReplayError)):
+        is_of_sizes = type(error) is ConfigError and not error.required_options  # such as a gather of unequal slices
+        is_of_script = is_of_sizes or not isinstance(error, PacelineError)
+        if self._check is not None and is_of_script and not self._job.split_batches:
             self._check = None
             self._agree_on_trial(f"the script raises {type(error).__name__} on a smaller batch", False)
 
     # --- weights ---
 
-    def before_backward(
-        self, loss: Tensor, models: Sequence[nn.Module], pause: Callable[[], AbstractContextManager[Any]]
-    ) -> float:
-        """Weights this rank's gradient, so that the mean of all ranks is that of one process. Returns the weight.
-        ``pause``: keeps a backward pass from averaging."""
+    def before_backward(self, loss: Tensor, models: Sequence[nn.Module]) -> float:
+        """Weights this rank's gradient, so that the mean of all ranks is that of one process. Returns the weight."""
         self._gradient_hooks.close()
-        if not self._split:
-            self._decide(loss, models, pause)
+        self._follow_loader(loss, models)
         if not (self.is_divided and loss.grad_fn is not None and loss.numel() == 1):
             return 1.0
         weight = self.batch_weight

@@ -101,6 +101,7 @@ class DdpWorker(Worker):
                 self.fallback.on_unaveraged_gradient_read,
             )
             self._gradient_averager.before_average = self._sketch_own_gradients
+            self.division.pause_averaging = self._gradient_averager.paused
         self._metric_states = MetricStates(self.models)
         self.evaluations = EvaluationRecorder(self.models, self.log)
         self._plain_models = PlainModels(
@@ -302,10 +303,7 @@ class DdpWorker(Worker):
         self._num_backward_passes += 1
         self.fallback.before_backward(self._num_backward_passes)
         self._has_replayed_gradients = self.log.is_replaying
-        weight = 1.0
-        if self.dist_optimizers:
-            pause = nullcontext if self._gradient_averager is None else self._gradient_averager.paused
-            weight = self.division.before_backward(loss, self.models, pause)
+        weight = self.division.before_backward(loss, self.models) if self.dist_optimizers else 1.0
         if loss.numel() == 1 and self.dist_optimizers:
             self.log.remember_tensors([loss])
             self._loss = (0 if self._loss is None else self._loss) + loss.detach() * weight / scale
@@ -343,6 +341,7 @@ class DdpWorker(Worker):
             self.runtime.stop_if_requested()
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
         if not self.log.num_steps:
+            self.division.before_step()
             self._seeds.stop()
             self._replay_report.compare_start_of_script()
             for extension in self.extensions:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -45,7 +46,10 @@ class LibraryDivider:
     def _note_models(self, original: _Original, accelerator: Any, *objects: Any, **options: Any) -> Any:
         self._prepared_models = [*accelerator._models, *(each for each in objects if isinstance(each, torch.nn.Module))]
         self._num_accumulated = accelerator.gradient_accumulation_steps
-        return original(accelerator, *objects, **options)
+        try:
+            return original(accelerator, *objects, **options)
+        finally:
+            self._prepared_models = []
 
     def _prepare_data_loader(self, original: _Original, loader: DataLoader[Any], *args: Any, **options: Any) -> Any:
         if options.get("split_batches"):
@@ -74,6 +78,7 @@ class LibraryDivider:
         _PATCH.wrap("Trainer.get_total_train_batch_size", self._count_samples_per_step)
         _PATCH.wrap("Trainer.get_batch_samples", self._count_tokens_of_all_ranks)
         _PATCH.wrap("Trainer.training_step", self._weight_training_step)
+        _PATCH.wrap("Trainer._finalize_training", self._average_last_losses)
 
     def _note_trainer(self, original: _Original, trainer: Any) -> Any:
         self._has_trainer = True
@@ -91,6 +96,7 @@ class LibraryDivider:
         is_known = inner is not loader and _is_from_library(trainer, "training_step", "get_batch_samples")
         obstacle = f"{type(trainer).__name__} has its own training step" * (not is_known)
         obstacle = obstacle or "Accelerate dispatches them" * bool(trainer.accelerator.dispatch_batches)
+        obstacle = obstacle or "transformers is older than 5" * sys.modules["transformers"].__version__.startswith("4.")
         sampler = self._division.divide(inner, batch_sampler, script, obstacle)
         self._trainer_sampler = sampler
         if sampler is not None:
@@ -108,6 +114,8 @@ class LibraryDivider:
     def restore_trainer_arguments(self) -> None:
         self._changed_arguments.close()
         self._trainer_sampler = None
+        self._division.batch_weight = 1.0
+        self._division.is_token_sum = False
 
     def _count_samples_per_step(self, original: _Original, trainer: Any, args: Any) -> Any:
         if (sampler := self._trainer_sampler) is None:
@@ -140,6 +148,12 @@ class LibraryDivider:
         self._division.batch_weight = weight
         self._division.is_token_sum = num_items_in_batch is not None and _divides_by_tokens(trainer)
         return original(trainer, model, inputs, num_items_in_batch) * self._division.last_weight
+
+    def _average_last_losses(self, original: _Original, trainer: Any, *args: Any, **options: Any) -> Any:
+        """The Trainer's ``train_loss`` has only the rank's own losses since the last log line."""
+        if (sampler := self._trainer_sampler) is not None:
+            trainer._tr_loss.fill_(self._division.sum_over_ranks([float(trainer._tr_loss)])[0] / sampler.num_processes)
+        return original(trainer, *args, **options)
 
     # --- Lightning ---
 

@@ -240,6 +240,7 @@ class LoaderTracker:
         self._epoch_batches: Callable[[], TrackedBatches | None] = lambda: None
         self._latest_batches: Callable[[], TrackedBatches | None] = lambda: None
         self._latest_loader: Callable[[], DataLoader[Any] | None] = lambda: None
+        self.num_training_batches = 0  # in this process
         self.epoch = 0
         self.is_read_by_thread = False
 
@@ -288,6 +289,7 @@ class LoaderTracker:
         return sorted({numbers["rank"] for numbers in map(_integer_attributes, samplers) if "rank" in numbers})
 
     def record_training_batch(self, batches: TrackedBatches) -> None:
+        self.num_training_batches += 1
         if self._latest_batches() is batches:
             return
         self._latest_batches = weakref.ref(batches)

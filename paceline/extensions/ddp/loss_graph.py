@@ -7,10 +7,9 @@ with its halves. It cannot show a comparison of samples that has no gradient, su
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
@@ -22,6 +21,8 @@ from paceline.core.data.sample_count import iter_leaves
 _LINEAR_OPERATIONS = ("Add", "Sub", "Rsub", "Neg", "ToCopy", "Clone", "Alias", "View", "Squeeze", "Unsqueeze", "Stack")
 _MEAN_REDUCTION = 1
 _SUM_REDUCTION = 2
+_MAX_DEPTH = 24  # of operations on the means
+_MAX_MEANS = 16  # the check takes two backward passes for each
 _MIN_ROWS_OF_PAIRS = 4  # fewer labels equal their row numbers by chance
 _COMPARES_SAMPLES = "the loss compares samples"
 UNKNOWN_LOSS = "the loss may not be a mean over samples"
@@ -37,8 +38,10 @@ class Mean:
     is_divided_later: bool = False
 
 
-def find_means(node: Any) -> list[Mean] | None:
+def find_means(node: Any, depth: int = 0) -> list[Mean] | None:
     """Returns the means of which a scalar is a linear combination; None if it has any other term."""
+    if depth > _MAX_DEPTH:
+        return None
     name = _operation(node)
     inputs = [each for each, _ in node.next_functions if each is not None]
     reduction = getattr(node, "_saved_reduction", {"Mean": _MEAN_REDUCTION, "Sum": _SUM_REDUCTION}.get(name))
@@ -48,7 +51,7 @@ def find_means(node: Any) -> list[Mean] | None:
     is_quotient = name == "Div" and inputs == [node.next_functions[0][0]]
     if not (is_of_scalars or is_quotient or name in _LINEAR_OPERATIONS or (name == "Mul" and len(inputs) == 1)):
         return None
-    found = [find_means(each) for each in inputs]
+    found = [find_means(each, depth + 1) for each in inputs]
     if None not in found:
         return list({id(mean.node): mean for means in found for mean in means or ()}.values())
     is_sum = _operation(inputs[0]) == "Sum" or getattr(inputs[0], "_saved_reduction", None) == _SUM_REDUCTION
@@ -93,8 +96,10 @@ class SampleMixingCheck:
         return [0] * is_first + [1] * (tensor.dim() > 2 and tensor.shape[1] == self._num_samples)
 
     def find_obstacle(self, loss: Tensor, means: Sequence[Mean]) -> str:
-        """Returns why slices of a batch may give another gradient than the whole, or "". Runs a backward pass for each
-        mean, which changes no ``p.grad``."""
+        """Returns why slices of a batch may give another gradient than the whole, or "". Its backward passes
+        change no ``p.grad``."""
+        if len(means) > _MAX_MEANS:
+            return UNKNOWN_LOSS
         counts = {self._num_samples, *(mean.count for mean in means if not mean.is_divided_later)}
         for mean in means:
             if mean.is_divided_later and mean.count not in {*counts, *_sum_masks(mean.node)}:
@@ -102,20 +107,22 @@ class SampleMixingCheck:
             if _classifies_pairs(mean.node):
                 return _COMPARES_SAMPLES
             try:
-                gradients = self._differentiate_one_row(loss, mean, means)
-            except RuntimeError:  # reentrant checkpointing and some compiled graphs allow only one backward pass
+                # A loop over the samples makes a mean for each, which the counts would weight wrongly.
+                is_of_batch = not all(map(self._is_of_one_sample, self._differentiate(loss, mean, means, _keep_all)))
+                gradients = self._differentiate(loss, mean, means, _keep_one_row)
+            except (RuntimeError, TypeError, ValueError):  # no layer was noted, or the graph allows only one pass
                 return UNKNOWN_LOSS
-            if not gradients:
+            if not (is_of_batch and gradients):
                 return UNKNOWN_LOSS
             if not all(map(self._is_of_one_sample, gradients)):
                 return _COMPARES_SAMPLES
         return ""
 
-    def _differentiate_one_row(self, loss: Tensor, mean: Mean, means: Sequence[Mean]) -> list[Tensor]:
-        """Returns the nonzero gradients that one row of the mean's values gives the layers' outputs."""
+    def _differentiate(self, loss: Tensor, mean: Mean, means: Sequence[Mean], keep: Callable[..., Any]) -> list[Tensor]:
+        """Returns the nonzero gradients that one mean gives the layers' outputs. ``keep``: selects among its values."""
         with ExitStack() as hooks:
             for each in means:
-                hooks.enter_context(each.node.register_hook(partial(_keep_one_row, is_kept=each is mean)))
+                hooks.enter_context(each.node.register_hook(keep if each is mean else _keep_none))
             gradients = torch.autograd.grad(loss, self._edges, retain_graph=True, allow_unused=True)
         return [gradient for gradient in gradients if gradient is not None and gradient.any()]
 
@@ -124,13 +131,20 @@ class SampleMixingCheck:
         return any(int(rows.sum()) <= len(rows) // self._num_samples for rows in rows_by_dim)
 
 
-def _keep_one_row(gradients: Sequence[Tensor | None], _: Any, *, is_kept: bool) -> tuple[Tensor | None, ...]:
-    kept = tuple(None if each is None else torch.zeros_like(each) for each in gradients)
+def _keep_all(*_: Any) -> None:
+    pass
+
+
+def _keep_none(gradients: Sequence[Tensor | None], _: Any) -> tuple[Tensor | None, ...]:
+    return tuple(None if each is None else torch.zeros_like(each) for each in gradients)
+
+
+def _keep_one_row(gradients: Sequence[Tensor | None], _: Any) -> tuple[Tensor | None, ...]:
+    kept = _keep_none(gradients, None)
     pairs = [(new, old) for new, old in zip(kept, gradients, strict=True) if new is not None and old is not None]
-    if is_kept:
-        row = _nonzero_rows(pairs[0][1]).int().argmax()
-        for new, old in pairs:
-            new[row] = old[row]
+    row = _nonzero_rows(pairs[0][1]).int().argmax()
+    for new, old in pairs:
+        new[row] = old[row]
     return kept
 
 

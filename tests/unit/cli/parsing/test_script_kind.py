@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from paceline.cli.parsing.command_line import parse_command_line
 from paceline.cli.main import run_command_line
+from paceline.cli.parsing.command_line import parse_command_line
 from paceline.cli.parsing.options import resolve_options
 from paceline.cli.parsing.script import resolve_new_run
 from paceline.cli.parsing.script_kind import detect_script_kind, library_warnings

@@ -50,6 +50,7 @@ DIVISIBLE: dict[str, Loss] = {
 INDIVISIBLE: dict[str, Loss] = {
     "sum": lambda m, x, y: m(x).square().sum(),
     "sum by constant": lambda m, x, y: m(x).square().sum() / 100,
+    "loop over samples": lambda m, x, y: torch.stack([*map(functional.cross_entropy, m(x), y)]).mean(),
     "root": lambda m, x, y: m(x).square().mean().sqrt(),
     "ratio": lambda m, x, y: m(x).mean() / m(x).abs().mean(),
     "centered": lambda m, x, y: ((z := m(x)) - z.mean(0)).square().mean(),
