@@ -51,6 +51,7 @@ from paceline.extensions.ddp.subclass_batches import follow_loader_subclasses
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.extensions.ddp.unknown_updates import trains_nothing
 from paceline.extensions.ddp.weight_edits import WeightEditTracker
+from paceline.system import thread_share
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # size limit for recording one output tensor of a model
 _EVALUATION_LABEL = "what follows from an evaluation"
@@ -100,6 +101,7 @@ class DdpWorker(Worker):
                 self.fallback.on_unaveraged_gradient_read,
             )
             self._gradient_averager.before_average = self._sketch_own_gradients
+            self.division.pause_averaging = self._gradient_averager.paused
         self._metric_states = MetricStates(self.models)
         self.evaluations = EvaluationRecorder(self.models, self.log)
         self._plain_models = PlainModels(
@@ -136,6 +138,7 @@ class DdpWorker(Worker):
         # The samples of the forward passes with autograd since the last step: [in evaluation mode, in training mode].
         self._samples_by_mode = [0, 0]
         self._syncs_gradients = True
+        self._num_threads = torch.get_num_threads()
         self._loss: Tensor | None = None
         self._has_replayed_gradients = False
         self._has_replayed_evaluation = False
@@ -255,11 +258,18 @@ class DdpWorker(Worker):
             self.local_rank_change.check_given_ranks(self._loaders.list_shard_indices())
         self.fallback.check_for_unknown_updates(self._gradient_averager)
         self.wrap_new_optimizers()
+        self._follow_thread_share()
         self.division.before_forward(self.models)
         self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
         with suppress(ConfigError):
             self._samples_by_mode[any(model.training for model in self.models)] += count_samples(inputs)
+
+    def _follow_thread_share(self) -> None:
+        """Takes over the cores of ranks that have moved to another machine, unless the script has set its threads."""
+        if thread_share.num_threads not in (0, self._num_threads) and torch.get_num_threads() == self._num_threads:
+            self._num_threads = thread_share.num_threads
+            torch.set_num_threads(self._num_threads)
 
     def _before_plain_forward(self, inputs: Any) -> None:
         if torch.is_grad_enabled():
@@ -293,10 +303,7 @@ class DdpWorker(Worker):
         self._num_backward_passes += 1
         self.fallback.before_backward(self._num_backward_passes)
         self._has_replayed_gradients = self.log.is_replaying
-        weight = 1.0
-        if self.dist_optimizers:
-            pause = nullcontext if self._gradient_averager is None else self._gradient_averager.paused
-            weight = self.division.before_backward(loss, self.models, pause)
+        weight = self.division.before_backward(loss, self.models) if self.dist_optimizers else 1.0
         if loss.numel() == 1 and self.dist_optimizers:
             self.log.remember_tensors([loss])
             self._loss = (0 if self._loss is None else self._loss) + loss.detach() * weight / scale
@@ -334,6 +341,7 @@ class DdpWorker(Worker):
             self.runtime.stop_if_requested()
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
         if not self.log.num_steps:
+            self.division.before_step()
             self._seeds.stop()
             self._replay_report.compare_start_of_script()
             for extension in self.extensions:
