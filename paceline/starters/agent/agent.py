@@ -216,6 +216,7 @@ class Agent:
             return
         self._links.keep_linked(self._membership.address_by_dialed_host, self._membership.tested_hosts)
         self._end_links_to_lost_hosts()
+        self._workers.share_cores(sum(member.id == self._local_id for member in table.member_by_rank.values()))
         state = election.term, election.is_leader, election.has_leader, self._live_hosts
         if state != self._announced_state:
             self._announced_state = state

@@ -12,7 +12,14 @@ import msgspec
 
 from paceline.hosts.links.lost_hosts import report_lost_host
 from paceline.starters import remote_entrypoint
-from paceline.starters.agent.worker_notices import CoordinatorLost, HostLost, ShutdownStarted, WorkerNotice
+from paceline.starters.agent.worker_notices import (
+    CoordinatorLost,
+    HostLost,
+    ShutdownStarted,
+    ThreadShareChanged,
+    WorkerNotice,
+)
+from paceline.system import thread_share
 from paceline.system.socket_frames import receive_frame
 
 
@@ -41,6 +48,8 @@ def _read_notices(
                     shutdown_event.set()
                 case HostLost(host_id=host_id):
                     report_lost_host(host_id)
+                case ThreadShareChanged(num_threads=num_threads):
+                    thread_share.num_threads = num_threads
                 case CoordinatorLost():
                     for call in before_failover:
                         call()

@@ -20,6 +20,8 @@ from paceline.starters.agent.agent_messages import StartWorker, WorkerExited
 from paceline.starters.agent.agent_spawner import AgentSpawner
 from paceline.starters.agent.early_imports import list_early_imports
 from paceline.starters.agent.standby_worker import StandbyWorkerHandle
+from paceline.starters.agent.thread_counts import threads_per_worker
+from paceline.starters.agent.worker_notices import ThreadShareChanged
 from paceline.starters.agent.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
 from paceline.starters.transfer_progress import TRANSFER_FILE
 from paceline.system.operating_system import CAN_FORK
@@ -41,6 +43,9 @@ class LocalWorkers:
         self._transfer_file = transfer_file if self._is_invited else ""
         self._files = config.file_snapshot.for_remote_hosts(job)
         self._is_ddp_script = job.is_ddp_script
+        self._requested_threads = job.threads
+        self._machine = config.machine
+        self._num_ranks = 0
         self._keeps_last_average = False
         modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
         self.forkserver = (
@@ -73,6 +78,14 @@ class LocalWorkers:
             return
         process = self.standby_worker.start(task) if task.is_standby else self.starter.start(task)
         self.processes.add(task.process_index, request.attempt, process)
+
+    def share_cores(self, num_ranks: int) -> None:
+        """Divides this machine's cores anew among the ranks of an unchanged script, which move between machines."""
+        if self._is_ddp_script and num_ranks not in (0, self._num_ranks):
+            self._num_ranks = num_ranks
+            machine = self._machine
+            threads = threads_per_worker(self._requested_threads, machine.cores, num_ranks, machine.max_threads)
+            self.starter.notify_all(ThreadShareChanged(threads))
 
     def _report_exit(self, exited: WorkerExited) -> None:
         if self._transfer_file:

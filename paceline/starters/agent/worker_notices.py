@@ -19,4 +19,10 @@ class CoordinatorLost(msgspec.Struct, frozen=True, tag=3):
     """The agent is about to end the worker. The worker saves its optimizers' state, and then closes the socket."""
 
 
-WorkerNotice = ShutdownStarted | HostLost | CoordinatorLost
+class ThreadShareChanged(msgspec.Struct, frozen=True, tag=4):
+    """A rank of an unchanged script has moved to or from this machine."""
+
+    num_threads: int
+
+
+WorkerNotice = ShutdownStarted | HostLost | CoordinatorLost | ThreadShareChanged
