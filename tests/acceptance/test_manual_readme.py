@@ -1,10 +1,11 @@
-"""The README's three commands train on two machines, at a person's speed. The second machine is behind NAT."""
+"""The README's two lines and three commands train on two machines. The second machine is behind NAT."""
 
 from __future__ import annotations
 
 import shutil
 import textwrap
 
+import numpy as np
 import pytest
 
 from tests.support import readme
@@ -44,3 +45,34 @@ def test_readme_commands_train_on_invited_machine(start_user) -> None:
     user.read_equal_replicas([0] if is_paused else [0, 1])
     user.assert_quiet()
     user.type(user.read_fix(invite)).end()  # too late for another machine
+
+
+def test_recipe_with_late_join_and_departure_gives_the_model_of_python(start_user) -> None:
+    """The second machine joins, leaves, and joins again until the end."""
+    user = start_user(2, guests=[1])
+    user.type("python recipe.py alone 0").end()
+    user.hold_run()
+    running = user.type("paceline run --open --auto recipe.py together 0.002")
+    user.wait_for_steps(running, 40)
+    leaving = user.join(1, user.invite())
+    leaving.wait_for("this machine trains")
+    user.wait_for_steps(leaving, 40)
+    leaving.press_ctrl_c()
+    leaving.end()
+    user.wait_for_steps(running)
+    staying = user.join(1, user.invite())
+    staying.wait_for("this machine trains")
+    user.wait_for_steps(staying)
+    user.release_run()
+    running.end()
+    staying.end()
+
+    (alone_losses, alone_rates), (losses, rates) = (
+        np.loadtxt(user.project / name / "history.txt").T for name in ("alone", "together")
+    )
+    assert rates == pytest.approx(alone_rates, abs=1e-8)
+    assert losses == pytest.approx(alone_losses, rel=0.02)
+    predictions, targets = (np.loadtxt(user.project / "together" / name) for name in ("predictions.txt", "targets.txt"))
+    assert -np.log(predictions[np.arange(len(targets)), targets.astype(int)]).mean() == pytest.approx(min(losses), 1e-5)
+    assert "stay on other machines" not in running.output
+    user.assert_quiet()

@@ -19,7 +19,7 @@ SHOWN = [line for kind in ("console", "text") for block in readme.blocks(TUTORIA
 # The script records its weights after each epoch, and its steps leave the cores to the other tests.
 ADDITIONS = {
     "import paceline\n": "import recording, time\ntorch.set_num_threads(1)\n",
-    "run.log(loss=loss)\n": "        time.sleep(0.04)\n",
+    "optimizer.step()\n": "        time.sleep(0.04)\n",
     "scheduler.step()\n": "    recording.record_weights(epoch, model)\n",
 }
 

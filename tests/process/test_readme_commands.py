@@ -85,9 +85,9 @@ def test_first_output_matches_tutorial(runner: Runner) -> None:
         (readme.ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("quickstart.md", "tutorial.md")
     )
     command, *shown = readme.blocks(tutorial, "console")[0].splitlines()
-    assert command == "$ paceline run train.py"
+    assert command == "$ paceline run --auto train.py"
     runner.write("train.py", _shorten(readme.files(quick_start)["train.py"]))
-    ended = runner.start("-m", "paceline", "run", "train.py", CUDA_VISIBLE_DEVICES="").end()
+    ended = runner.start("-m", "paceline", "run", "--auto", "train.py", CUDA_VISIBLE_DEVICES="").end()
     assert ended.code == 0, ended.err
     printed = ["...", *(_NUMBER.sub("N", line) for line in (ended.out + ended.err).splitlines())]
     assert [line for line in shown if _NUMBER.sub("N", line) not in printed] == []

@@ -116,7 +116,7 @@ def test_readme_diff_matches_quick_start(page: Path) -> None:
     script = readme.files((ROOT / "docs" / "quickstart.md").read_text(encoding="utf-8"))["train.py"].splitlines()
     places = [script.index(line[1:]) for line in diff.splitlines() if line.strip() != "..."]
     assert places == sorted(places)
-    assert sum(line.startswith("+") for line in diff.splitlines()) == 4
+    assert sum(line.startswith("+") for line in diff.splitlines()) == 2
 
 
 def test_both_readmes_show_same_commands() -> None:
