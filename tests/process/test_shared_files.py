@@ -13,13 +13,17 @@ import os
 import sys
 
 log = open("train.log", "w")
-if os.path.exists("results"):
-    sys.exit("results exists already")
 os.makedirs("results")
 
 import paceline
 
 run = paceline.init()
+run.barrier()
+if run.is_main:
+    os.makedirs("plots")
+run.barrier()
+if not run.is_main and os.path.exists("plots"):
+    sys.exit("plots exists already")
 run.barrier()
 """
 
@@ -29,7 +33,7 @@ def test_log_and_directory_shared_by_workers_are_explained(runner: Runner) -> No
     ended = runner.run(SCRIPT)
     assert ended.code == 1
     assert "workers 0 and 1 both write train.log" in ended.err
-    assert "made results in this run, and every worker runs the whole script" in ended.err
+    assert "made plots in this run, and every worker runs the whole script" in ended.err
 
 
 TRAINS = """

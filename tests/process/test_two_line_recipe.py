@@ -15,7 +15,6 @@ pytestmark = pytest.mark.slow
 
 SCRIPT = """
 import json, logging, os, shutil, sys
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -28,7 +27,6 @@ import paceline
 
 os.makedirs("results")
 logging.basicConfig(filename="results/train.log", level=logging.INFO, format="%(message)s")
-logging.info("start")
 torch.manual_seed(0)
 x = torch.randn(400, 6)
 y = (x[:, :3] + 0.5 * torch.randn(400, 3)).argmax(1)
@@ -77,7 +75,8 @@ while True:
 model.load_state_dict(torch.load("results/best.pt"))
 with torch.no_grad():
     np.savetxt("results/predictions.txt", model(x[96:]).argmax(1).numpy())
-Path("results/best.txt").write_text(str(best))
+json.dump(best, open("results/best.txt", "w"))  # closed only by its reference count
+assert json.load(open("results/best.txt")) == best
 print("result", json.dumps([history, np.loadtxt("results/predictions.txt").tolist()]))
 """
 
@@ -93,7 +92,7 @@ def assert_results_are_right(runner: Runner, ended: CommandResult, ranks: list[i
     assert history[-1][1] < 0.004
     texts = {path.name: path.read_text(errors="ignore").split() for path in (runner.cwd / "results").iterdir()}
     assert {*texts} == {"train.log", "history.txt", f"epoch-{len(losses)}.pt", "best.pt", "best.txt", "predictions.txt"}
-    assert texts["train.log"] == ["start", *(str(epoch + 1) for epoch in range(len(losses)))]
+    assert texts["train.log"] == [str(epoch + 1) for epoch in range(len(losses))]
     assert [*map(float, texts["history.txt"])] == losses
     assert [*map(float, texts["best.txt"])] == [min(losses)]
     assert [*map(float, texts["predictions.txt"])] == predictions

@@ -13,7 +13,7 @@ from typing import Any
 
 from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_called_by_script
-from paceline.core.restart.one_process_script import saves_same_files
+from paceline.core.restart import one_process_script
 
 DIRECTORY_LIST_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
 _START_SLACK_S = 1.0  # another worker may have started earlier
@@ -22,12 +22,12 @@ _TEMPORARY_PREFIXES = ("tmp", "pymp-", "torchinductor")
 
 
 class CreatedDirectories:
-    """Patches ``os.mkdir`` to record new directories, and to let all workers of a script for one process make the same.
+    """Patches ``os.mkdir`` to record new directories, and to let several workers make the same one.
     ``created_before_restart``: the directories that the run created before this process began."""
 
     def __init__(self, directory: Path) -> None:
         self._list_file_path = os.path.abspath(directory / DIRECTORY_LIST_FILE)
-        self._start_s = time.time() - _START_SLACK_S
+        self.start_s = time.time() - _START_SLACK_S  # a newer directory is another worker's
         self._tried_directories = set[str]()
         self.created_before_restart = set[str]()
         with suppress(OSError):
@@ -52,8 +52,8 @@ class CreatedDirectories:
         """True at most once for each directory."""
         is_first_try = directory not in self._tried_directories
         self._tried_directories.add(directory)
-        is_new = os.path.isdir(directory) and os.path.getctime(directory) >= self._start_s
-        return is_first_try and is_new and not is_cache_path(directory) and saves_same_files()
+        is_new = os.path.isdir(directory) and os.path.getctime(directory) >= self.start_s
+        return is_first_try and is_new and not (is_cache_path(directory) or one_process_script.has_own_results)
 
     def try_claim_for_this_run(self, directory: str) -> bool:
         """True if an existing directory belongs to this run. If no directories were recorded before the restart (as in

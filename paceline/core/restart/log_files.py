@@ -23,7 +23,6 @@ class LogFileTracker:
 
     def __init__(self) -> None:
         self.redirect_write_hook: Callable[[str], int | None] = lambda _: None
-        self.is_append_discarded: Callable[[str], bool] = lambda _: False
         self.append_mode_paths = set[str]()
         self._paths_by_open_file = weakref.WeakKeyDictionary[IO[Any], str]()
         for file in gc.get_objects():
@@ -40,9 +39,6 @@ class LogFileTracker:
         if not is_written or kwargs.get("opener") or len(args) > 5 or not is_called_by_script():
             return original(file, mode, *args, **kwargs)
         path = os.path.abspath(os.fsdecode(file))
-        if "a" in mode and self.is_append_discarded(path):
-            kwargs["opener"] = lambda _, flags: os.open(os.devnull, flags)
-            return original(file, mode, *args, **kwargs)
         if (descriptor := self.redirect_write_hook(path)) is not None:
             kwargs["opener"] = lambda *_: descriptor
         opened = original(file, mode, *args, **kwargs)

@@ -66,10 +66,10 @@ class PrivateFiles:
     def _patch_functions(self) -> None:
         patch = patch_list.PRIVATE_FILES
         patch.wrap("open", self._open)
-        for name, *argument in _READERS:
-            patch.wrap_with_imports(name, partial(self._call_with_path, self._find_readable, *argument))
-        for name, *argument in _WRITERS:
-            patch.wrap_with_imports(name, partial(self._call_with_path, self._make_writable, *argument))
+        for name, index, keyword in _READERS:
+            patch.wrap_with_imports(name, partial(self._call_with_path, self._find_readable, index, keyword))
+        for name, index, keyword in _WRITERS:
+            patch.wrap_with_imports(name, partial(self._call_with_path, self._make_writable, index, keyword))
         patch.wrap("stat", partial(self._call_with_path, self._find_readable, 0, "path"))
         for name in ("remove", "unlink", "rmdir", "rmtree"):
             patch.wrap(name, self._remove)
@@ -177,11 +177,11 @@ def _find_script_path(file: object) -> str | None:
     """Returns the absolute path, if it may be one of the script's results, and paceline is not the caller."""
     if not isinstance(file, str | os.PathLike):
         return None
-    frame = sys._getframe(1)
+    frame = sys._getframe(1)  # a reference to this function's own frame would keep the script's files from closing
     while frame.f_back is not None and frame.f_code.co_filename == __file__:
         frame = frame.f_back
     callers = takewhile(lambda each: not is_user_file(each.f_code.co_filename), iter_callers(frame))
-    modules = (f"{each.f_globals.get('__name__')}." for each in callers)
+    modules = [f"{each.f_globals.get('__name__')}." for each in callers]
     if not is_script_frame(frame) or any(module.startswith(_CACHING_PACKAGES) for module in modules):
         return None
     try:

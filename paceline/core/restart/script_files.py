@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.restart import one_process_script
-from paceline.core.restart.created_directories import CreatedDirectories, is_cache_path
+from paceline.core.restart.created_directories import CreatedDirectories
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.variables import variable_files
@@ -30,20 +29,23 @@ class ScriptFileTracker:
         return self.write_protection
 
 
-current_tracker: ScriptFileTracker | None = None  # set before the script starts if paceline has forked this worker
+current_tracker: ScriptFileTracker | None = None  # set before the script starts, except under torchrun
 
 
 def install_file_tracker(context: ProcessContext) -> None:
     """Starts tracking files. Call this before the script runs, since it may truncate its log before
-    ``paceline.init``."""
+    ``paceline.wrap``."""
     global current_tracker
     current_tracker = ScriptFileTracker(context.directory)
-    one_process_script.has_own_results = context.job.data == "own"
-    if context.rank and not context.job.is_ddp_script:  # from ``paceline.wrap`` on, ``private_files.py`` takes over
-        current_tracker.logs.is_append_discarded = lambda path: (
-            not (one_process_script.has_called_wrap or is_cache_path(path)) and one_process_script.saves_same_files()
-        )
     stored = variable_files.read_snapshot(variable_files.snapshot_path(context.directory, context.rank))
     has_trained = any(context.run_state.loader_trained) or any(context.run_state.data_positions)
     if stored or context.resume_checkpoint is not None or has_trained:
         current_tracker.start_write_protection(decode_snapshot(stored[1]) if stored else None)
+
+
+def install_remote_file_tracker(directory: Path, *, is_main: bool) -> None:
+    """Like ``install_file_tracker``, for a worker that reaches the run through a proxy."""
+    global current_tracker
+    current_tracker = ScriptFileTracker(directory)
+    if not is_main:  # this machine may still have the directories of an earlier worker or run
+        current_tracker.created_directories.start_s = 0.0

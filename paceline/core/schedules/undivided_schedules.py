@@ -10,10 +10,10 @@ from __future__ import annotations
 import ast
 import inspect
 import sys
+import traceback
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from types import FrameType
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
@@ -79,8 +79,7 @@ def _counts_steps(calls: Iterable[LengthCall]) -> bool:
 
 def _iter_earlier_length_calls(loader: Any) -> Iterator[LengthCall]:
     """Yields the calls ``len(loader)`` that the script's running functions have passed."""
-    frame: FrameType | None = sys._getframe()
-    while frame := frame and frame.f_back:
+    for frame, _ in traceback.walk_stack(sys._getframe(1)):
         if is_user_code(frame.f_code):
             variables = frame.f_globals | frame_locals(frame)
             calls = {f"len({name})" for name, value in variables.items() if value is loader}

@@ -26,6 +26,7 @@ from paceline.protocol import messages
 from paceline.system.file_io import replace_file
 
 _MAX_REPORTED_PATHS = 100
+_tracker: FileWriteTracker | None = None
 
 
 def install_file_write_guards(context: ProcessContext) -> None:
@@ -34,9 +35,16 @@ def install_file_write_guards(context: ProcessContext) -> None:
     if context.job.is_ddp_script:  # scripts for torchrun are already written to run on several ranks
         make_torch_save_atomic()
         return
-    tracker = FileWriteTracker(context)
-    make_torch_save_atomic(tracker.report_torch_save)
-    patch_list.REPORTED_WRITES.register("addaudithook", tracker.on_audit_event)
+    global _tracker
+    _tracker = FileWriteTracker(context)
+    make_torch_save_atomic(_tracker.report_torch_save)
+    patch_list.REPORTED_WRITES.register("addaudithook", _tracker.on_audit_event)
+
+
+def report_early_writes() -> None:
+    """Call it at the script's first call of paceline, which shows whether all workers may write the same files."""
+    if _tracker is not None:
+        _tracker.send_early_reports()
 
 
 class FileWriteTracker:
@@ -47,6 +55,18 @@ class FileWriteTracker:
         self._context = context
         self._pid = os.getpid()
         self._reported_paths = set[str]()
+        self._early_reports: list[messages.FileWriteStarted] | None = []  # None after ``send_early_reports``
+
+    def send_early_reports(self) -> None:
+        reports = self._early_reports or []
+        self._early_reports = None
+        for report in reports:
+            self._send(report)
+
+    def _send(self, report: messages.FileWriteStarted) -> None:
+        if self._may_send and (report.is_directory or not saves_same_files()):
+            with suppress(ChannelClosedError):
+                self._context.channel.send(report)
 
     def on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         """An audit hook (``sys.addaudithook``), called before the file is opened or the directory created."""
@@ -84,13 +104,12 @@ class FileWriteTracker:
             or any(p.startswith(".") for p in Path(path).relative_to(directory).parts)
         ):
             return
-        if saves_same_files() and not is_directory:
-            return
         self._reported_paths.add(path)
-        with suppress(ChannelClosedError):
-            self._context.channel.send(
-                messages.FileWriteStarted(path, is_new=not os.path.exists(path), is_directory=is_directory)
-            )
+        report = messages.FileWriteStarted(path, is_new=not os.path.exists(path), is_directory=is_directory)
+        if is_directory or self._early_reports is None:
+            self._send(report)
+        else:
+            self._early_reports.append(report)
 
 
 def make_torch_save_atomic(on_save: Callable[[str, str], None] = lambda path, temp_path: None) -> None:
