@@ -28,11 +28,12 @@ from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.events import ON_DEVICE
 from paceline.extensions.ddp.batch_division import BatchDivision
-from paceline.extensions.ddp.data_parallel import BROADCAST_CALL, COMPARISON_CALL, BufferBroadcaster
+from paceline.extensions.ddp.data_parallel import BufferBroadcaster
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.fallback_checks import FallbackChecks
-from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
+from paceline.extensions.ddp.gradient_averages import GradientAverages
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
+from paceline.extensions.ddp.history import AVERAGE_CALL, BROADCAST_CALL, COMPARISON_CALL, NORM_CALL
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.local_rank_change import LocalRankChange
 from paceline.extensions.ddp.metric_states import MetricStates
@@ -50,6 +51,7 @@ from paceline.extensions.ddp.subclass_batches import follow_loader_subclasses
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.extensions.ddp.unknown_updates import trains_nothing
 from paceline.extensions.ddp.weight_edits import WeightEditTracker
+from paceline.system import thread_share
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # size limit for recording one output tensor of a model
 _EVALUATION_LABEL = "what follows from an evaluation"
@@ -99,6 +101,7 @@ class DdpWorker(Worker):
                 self.fallback.on_unaveraged_gradient_read,
             )
             self._gradient_averager.before_average = self._sketch_own_gradients
+            self.division.pause_averaging = self._gradient_averager.paused
         self._metric_states = MetricStates(self.models)
         self.evaluations = EvaluationRecorder(self.models, self.log)
         self._plain_models = PlainModels(
@@ -135,6 +138,7 @@ class DdpWorker(Worker):
         # The samples of the forward passes with autograd since the last step: [in evaluation mode, in training mode].
         self._samples_by_mode = [0, 0]
         self._syncs_gradients = True
+        self._num_threads = torch.get_num_threads()
         self._loss: Tensor | None = None
         self._has_replayed_gradients = False
         self._has_replayed_evaluation = False
@@ -254,11 +258,18 @@ class DdpWorker(Worker):
             self.local_rank_change.check_given_ranks(self._loaders.list_shard_indices())
         self.fallback.check_for_unknown_updates(self._gradient_averager)
         self.wrap_new_optimizers()
+        self._follow_thread_share()
         self.division.before_forward(self.models)
         self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
         with suppress(ConfigError):
             self._samples_by_mode[any(model.training for model in self.models)] += count_samples(inputs)
+
+    def _follow_thread_share(self) -> None:
+        """Takes over the cores of ranks that have moved to another machine, unless the script has set its threads."""
+        if thread_share.num_threads not in (0, self._num_threads) and torch.get_num_threads() == self._num_threads:
+            self._num_threads = thread_share.num_threads
+            torch.set_num_threads(self._num_threads)
 
     def _before_plain_forward(self, inputs: Any) -> None:
         if torch.is_grad_enabled():
@@ -292,10 +303,7 @@ class DdpWorker(Worker):
         self._num_backward_passes += 1
         self.fallback.before_backward(self._num_backward_passes)
         self._has_replayed_gradients = self.log.is_replaying
-        weight = 1.0
-        if self.dist_optimizers:
-            pause = nullcontext if self._gradient_averager is None else self._gradient_averager.paused
-            weight = self.division.before_backward(loss, self.models, pause)
+        weight = self.division.before_backward(loss, self.models) if self.dist_optimizers else 1.0
         if loss.numel() == 1 and self.dist_optimizers:
             self.log.remember_tensors([loss])
             self._loss = (0 if self._loss is None else self._loss) + loss.detach() * weight / scale
@@ -308,7 +316,7 @@ class DdpWorker(Worker):
             averager = self._gradient_averager
             with nullcontext() if averager is None else averager.averages.watcher.paused():
                 norm = super().averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
-        result: float = _FLOAT_STRUCT.unpack(self.log.remember("clip_grad_norm_", lambda: _FLOAT_STRUCT.pack(norm)))[0]
+        result: float = _FLOAT_STRUCT.unpack(self.log.remember(NORM_CALL, lambda: _FLOAT_STRUCT.pack(norm)))[0]
         return result
 
     def record_clip_coef(self, dist_optimizer: Any, clip_coef: Tensor) -> None:
@@ -333,6 +341,7 @@ class DdpWorker(Worker):
             self.runtime.stop_if_requested()
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
         if not self.log.num_steps:
+            self.division.before_step()
             self._seeds.stop()
             self._replay_report.compare_start_of_script()
             for extension in self.extensions:
