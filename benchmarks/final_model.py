@@ -1,136 +1,231 @@
-"""What ``--scale-lr auto`` does to the final model: held-out accuracy after the same epochs, with and without it.
+"""Does ``paceline run --auto`` on several hosts end with as good a model as ``python train.py``?
 
-    python -m benchmarks.final_model [--cases sgd-0.5,gan] [--seeds 3]
+    python -m benchmarks.final_model --prepare    # one machine only: its best rates, and its losses with fewer samples
+    python -m benchmarks.final_model [--jobs lora,mlp] [--rows two-1gbit] [--seeds 3]
 
-paceline's workers are threads of this process. Nothing is timed, so the machine may be busy. The exit code is 1 if
-``auto`` loses more than 2 points in a row.
+Hosts are network namespaces (root, ``ip``, ``tc``, ``sshd``). Results accumulate in a file, and a run that is in it is
+not repeated. The exit code is 1 if an efficiency is below its target. ``README.md`` has the method.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
+import multiprocessing
+import re
+import shlex
+import signal
 import sys
-from collections.abc import Callable
-from copy import deepcopy
-from functools import partial
+from collections.abc import Iterable, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor, as_completed
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
 
-import torch
-from torch import Tensor, optim
+from msgspec.structs import replace
+from torch import nn
 
 from benchmarks.harness.option_types import names, positive
-from benchmarks.workloads.small_tasks import Digits, DigitsGan, NormalizedDigits, SparseText, Task, Text
-from paceline.run.session import Run
-from tests.support.jobs.driver import run_job
-
-_MAX_LOST_POINTS = 2
-_MOMENTUM_SGD = partial(optim.SGD, momentum=0.9)
-
-
-class Case(NamedTuple):
-    task: Callable[[], Task]
-    optimizer: Callable[..., optim.Optimizer]
-    lr: float
-    pace: str = "overlap:4:1"
-    num_workers: int = 4
-    batch_size: int = 32
-    codec: str = "none"
-    has_schedule: bool = False  # a warm-up, and then a linear decay to zero
-    has_sorted_labels: bool = False  # each worker sees only some of the labels
+from benchmarks.harness.small_trials import run_small_trial
+from benchmarks.harness.speedup_arithmetic import interpolate_fraction, search_lr
+from benchmarks.harness.teams import ROOT
+from benchmarks.harness.trial_runner import TrialError, missing_requirement, prepare_environment
+from benchmarks.harness.trials import Cluster, Method, Outcome, ResultFile, Trial
+from benchmarks.workloads.small_jobs import JOBS, prepare
+from paceline.system.system_calls import libc
 
 
-CASES = {
-    "sgd-0.5": Case(Digits, optim.SGD, 0.5),
-    "sgd-0.1": Case(Digits, optim.SGD, 0.1),
-    "momentum-0.2": Case(Digits, _MOMENTUM_SGD, 0.2),
-    "16-workers": Case(Digits, _MOMENTUM_SGD, 0.1, num_workers=16, batch_size=16),
-    "rate-for-four": Case(Digits, _MOMENTUM_SGD, 0.4, has_schedule=True),
-    "sorted-labels": Case(Digits, optim.Adam, 1e-3, has_sorted_labels=True),
-    "batch-norm": Case(NormalizedDigits, partial(_MOMENTUM_SGD, weight_decay=5e-4), 0.2),
-    "codec": Case(Digits, optim.SGD, 0.5, codec="int4"),
-    "local": Case(Digits, optim.SGD, 0.5, "local:8"),
-    "sync": Case(Digits, optim.SGD, 0.5, "sync"),
-    "sync-0.1": Case(Digits, optim.SGD, 0.1, "sync"),
-    "gan": Case(DigitsGan, partial(optim.Adam, betas=(0.5, 0.999)), 1e-3),
-    "text-adam": Case(Text, optim.Adam, 1e-3),
-    "text-schedule": Case(Text, _MOMENTUM_SGD, 0.1, has_schedule=True),
-    "text-long-period": Case(Text, _MOMENTUM_SGD, 0.1, "overlap:32:1"),
-    "sparse-sgd": Case(SparseText, optim.SGD, 0.5),
-    "sparse-adagrad": Case(SparseText, optim.Adagrad, 0.1),
-    "rmsprop": Case(Digits, optim.RMSprop, 1e-2),
-    "adamax": Case(Digits, optim.Adamax, 2e-3),
-    "nadam": Case(Digits, optim.NAdam, 2e-3),
-    "radam": Case(Digits, optim.RAdam, 1e-2),
+class Row(NamedTuple):
+    speeds: tuple[float, ...]
+    bits_per_s: float
+    target: float
+
+
+ROWS = {
+    "two-1gbit": Row((1, 1), 1e9, 0.97),
+    "two-100mbit": Row((1, 1), 1e8, 0.90),
+    "unequal-100mbit": Row((2, 1), 1e8, 0.90),
+    "four-1gbit": Row((1, 1, 1, 1), 1e9, 0.90),
 }
+_TARGET_BY_CELL = {("lora", "two-100mbit"): 0.97}
+_FRACTIONS = (0.5, 0.75, 1.0)  # of the samples, for one machine
+_NUM_TUNING_SEEDS = 3
+_PR_SET_PDEATHSIG = 1
+# All of MiniLM, with 16 passages of 64 tokens on an EPYC core: its gradient without the embedding table, and its batch.
+_FULL_SIZE_BYTES = 43e6
+_FULL_SIZE_BATCH_S = 0.7
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cases", type=names(CASES), default=[*CASES], help=", ".join(CASES))
-    parser.add_argument("--seeds", type=positive(int), default=3, help="how many")
-    parser.add_argument("--first-seed", type=int, default=100)
-    options = parser.parse_args()
-    torch.set_num_threads(1)
-    seeds = range(options.first_seed, options.first_seed + options.seeds)
-    print("| Case | One process | No factor | `auto` | Difference |\n|---|---|---|---|---|")
-    harmed = []
-    for name in options.cases:
-        alone, plain, auto = ([score(CASES[name], seed, setting) for seed in seeds] for setting in (None, 1, "auto"))
-        differences = [scaled - unscaled for scaled, unscaled in zip(auto, plain, strict=True)]
-        cells = (f"{mean(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in (alone, plain, auto, differences))
-        print(f"| `{name}` | {' | '.join(cells)} |", flush=True)
-        if mean(differences) < -_MAX_LOST_POINTS:
-            harmed.append(name)
-    if harmed:
-        sys.exit(f"auto loses more than {_MAX_LOST_POINTS} points in: {', '.join(harmed)}")
+class Cell(NamedTuple):
+    job: str
+    row: str
+    outcomes: list[Outcome]  # of each seed
+    loss_alone: float
+    efficiency: float  # of the mean loss
+    efficiencies: list[float]  # of each seed
+
+    @property
+    def target(self) -> float:
+        return _TARGET_BY_CELL.get((self.job, self.row), ROWS[self.row].target)
+
+    @property
+    def meets_target(self) -> bool:
+        return round(self.efficiency, 2) >= self.target
 
 
-def score(case: Case, seed: int, scale_lr: str | float | None) -> float:
-    """Returns the accuracy in per cent. ``scale_lr``: None for one process without paceline."""
-    torch.manual_seed(seed)
-    task = case.task()
-    samples, held_out = task.draw_samples()
-    if scale_lr is None:
-        _train(case, task, samples, None)
-    else:
-        shards = [_split_epoch(case, epoch) for epoch in samples]
-        hosts = [] if case.codec == "none" else ["", *map(str, range(1, case.num_workers))]
-        task, *_ = run_job(
-            lambda run: _train(case, deepcopy(task), torch.stack([epoch[run.rank] for epoch in shards]), run),
-            workers=case.num_workers,
-            elsewhere=bool(hosts),
-            hosts=hosts,
-            pace=case.pace,
-            codec=case.codec,
-            scale_lr=scale_lr,
-        )
-    with torch.no_grad():
-        return 100 * (task.eval().predict(held_out[:, :-1]) == held_out[:, -1]).float().mean().item()
+@dataclass(frozen=True)
+class Comparison:
+    """Runs the trials that ``results`` lacks."""
+
+    results: ResultFile
+    pool: Executor
+    num_seeds: int
+    is_verbose: bool
+
+    def tune_one_machine(self, job: str) -> list[Trial]:
+        """Returns each seed's whole job on one machine, with the rate that gives the lowest mean loss."""
+        settings = JOBS[job]
+        first = Trial(job, Method("alone"), Cluster((1,)), settings.num_steps, settings.batch_size, 0.0, 0)
+
+        def loss_at(lr: float) -> float:
+            return _mean_loss(self.run(replace(first, lr=lr, seed=seed) for seed in range(_NUM_TUNING_SEEDS)))
+
+        lr = search_lr(loss_at, settings.first_lr)
+        return [replace(first, lr=lr, seed=seed) for seed in range(self.num_seeds)]
+
+    def measure_curve(self, alone: Sequence[Trial]) -> dict[float, float]:
+        """Returns one machine's mean loss for fractions of the samples. Each run has a whole schedule."""
+        return {
+            fraction: _mean_loss(self.run(replace(each, num_steps=round(fraction * each.num_steps)) for each in alone))
+            for fraction in _FRACTIONS
+        }
+
+    def compare(self, row: str, alone: Sequence[Trial], several: Sequence[Trial]) -> Cell:
+        """A seed's efficiency comes from the difference to one machine's loss with the same seed."""
+        curve = self.measure_curve(alone)
+        outcomes = self.run(several)
+        excesses = [outcome.loss - own.loss for outcome, own in zip(outcomes, self.run(alone), strict=True)]
+        overall, *by_seed = (interpolate_fraction(curve, curve[1] + each) for each in (mean(excesses), *excesses))
+        return Cell(alone[0].model, row, outcomes, curve[1], overall, by_seed)
+
+    def run(self, trials: Iterable[Trial], *, again: bool = False) -> list[Outcome]:
+        """Raises TrialError if a run has failed, but only when the others have ended."""
+        trials = list(trials)
+        missing = [trial for trial in trials if again or trial not in self.results.outcomes]
+        futures = {self.pool.submit(run_small_trial, trial): trial for trial in missing}
+        num_failed = 0
+        for future in as_completed(futures):
+            trial = futures[future]
+            title = f"  {trial.model}, speeds {':'.join(f'{speed:g}' for speed in trial.cluster.speeds)}, {trial}"
+            try:
+                outcome = future.result()
+            except TrialError as error:
+                num_failed += 1
+                print(f"{title}: {error}", file=sys.stderr, flush=True)
+                continue
+            self.results.append(outcome)
+            print(f"{title}: loss {outcome.loss:.3f} after {outcome.total_s:.0f} s", flush=True)
+            if self.is_verbose and outcome.output:
+                print(outcome.output, flush=True)
+        if num_failed:
+            raise TrialError(f"{num_failed} of {len(missing)} runs have failed")
+        return [self.results.outcomes[trial] for trial in trials]
 
 
-def _split_epoch(case: Case, samples: Tensor) -> list[Tensor]:
-    order = samples[:, -1].argsort() if case.has_sorted_labels else torch.arange(len(samples))
-    return [samples[indices.sort().values] for indices in order.chunk(case.num_workers)]
+def main(argv: Sequence[str] | None = None) -> int:
+    options = parse_options(argv)
+    if why := "" if options.prepare else missing_requirement():
+        print(f"error: {why}", file=sys.stderr)
+        return 2
+    for job in options.jobs:
+        prepare(job)
+    with ProcessPoolExecutor(options.parallel, multiprocessing.get_context("fork"), _prepare_process) as pool:
+        comparison = Comparison(ResultFile(options.results), pool, options.seeds, options.verbose)
+        try:
+            cells = _measure(comparison, options)
+        except (TrialError, ArithmeticError) as error:
+            print(f"error: {error}", file=sys.stderr)
+            return 1
+        finally:
+            pool.shutdown(cancel_futures=True)
+    if cells:
+        print(f"\n{format_table(cells)}")
+    return 0 if all(cell.meets_target for cell in cells) else 1
 
 
-def _train(case: Case, task: Task, samples: Tensor, run: Run | None) -> Task:
-    optimizers = [case.optimizer(part.parameters(), lr=case.lr) for part in task.optimized_parts()]
-    if run is not None:
-        run.wrap(task, *optimizers)
-    for epoch, batches in enumerate(samples.unflatten(1, (-1, case.batch_size))):
-        for step, batch in enumerate(batches):
-            progress = (epoch + (step + 0.5) / len(batches)) / len(samples)
-            for optimizer, loss in zip(optimizers, task.compute_losses(batch), strict=True):
-                if case.has_schedule:
-                    optimizer.param_groups[0]["lr"] = case.lr * min(progress / 0.05, (1 - progress) / 0.95)
-                optimizer.zero_grad()
-                loss.backward()
-                optimizer.step()
-        if run is not None:
-            run.barrier()  # averages the weights, as the end of a wrapped loader does
-    return task
+def _prepare_process() -> None:
+    prepare_environment()
+    libc().prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)  # removes the hosts if the command is killed
+
+
+def _measure(comparison: Comparison, options: argparse.Namespace) -> list[Cell]:
+    alone_by_job = {job: comparison.tune_one_machine(job) for job in options.jobs}
+    for job, alone in alone_by_job.items():
+        losses = (f"{loss:.3f} with {fraction:.0%}" for fraction, loss in comparison.measure_curve(alone).items())
+        print(f"{job} on one machine: learning rate {alone[0].lr:g}, loss {', '.join(losses)} of the samples")
+    if options.prepare:
+        return []
+    method = Method("paceline", (("flags", options.paceline),))
+    trials_by_cell = {
+        (job, row): [replace(trial, method=method, cluster=cluster) for trial in alone_by_job[job]]
+        for row, job in product(options.rows, options.jobs)
+        for cluster in [_scale_cluster(job, ROWS[row])]
+    }
+    by_seed = zip(*trials_by_cell.values(), strict=True)
+    comparison.run((trial for trials in by_seed for trial in trials), again=options.again)
+    return [comparison.compare(row, alone_by_job[job], trials) for (job, row), trials in trials_by_cell.items()]
+
+
+def _scale_cluster(job: str, row: Row) -> Cluster:
+    """Slows the link until a gradient takes as many batches as the full-size job's. LoRA's adapter has its full size."""
+    settings = JOBS[job]
+    scale = _FULL_SIZE_BATCH_S / settings.batch_s
+    if job != "lora":
+        modules = (module for module in settings.make_model().modules() if not isinstance(module, nn.Embedding))
+        scale *= sum(weight.nbytes for module in modules for weight in module.parameters(False)) / _FULL_SIZE_BYTES
+    return Cluster(row.speeds, settings.batch_s, round(scale * row.bits_per_s))
+
+
+def _mean_loss(outcomes: Iterable[Outcome]) -> float:
+    loss = mean(outcome.loss for outcome in outcomes)
+    return math.inf if math.isnan(loss) else loss
+
+
+def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    add = parser.add_argument
+    add("--jobs", type=names(JOBS), default=list(JOBS), help=f"of {','.join(JOBS)}")
+    add("--rows", type=names(ROWS), default=list(ROWS), help=f"of {','.join(ROWS)}")
+    add("--seeds", type=positive(int), default=3, help="runs of each job in each row (default 3)")
+    add("--paceline", type=_normalize_flags, default="--auto", help="its flags, as in --paceline='--pace local:8'")
+    add("--parallel", type=positive(int), default=3, help="runs at the same time (default 3)")
+    add("--results", type=Path, default=Path(ROOT, ".cache/final_model.jsonl"), help="default %(default)s")
+    add("--again", action="store_true", help="repeat paceline's runs, as after a change to paceline")
+    add("--prepare", action="store_true", help="only the runs on one machine")
+    add("--verbose", action="store_true", help="show paceline's output")
+    return parser.parse_args(argv)
+
+
+def _normalize_flags(text: str) -> str:
+    return shlex.join(shlex.split(text))
+
+
+def format_table(cells: Sequence[Cell]) -> str:
+    lines = [["Machines", "Job", "Efficiency", "Target", "Loss", "Loss alone", "Choice"], ["---"] * 7]
+    for cell in cells:
+        efficiency = f"{cell.efficiency:.2f} ({min(cell.efficiencies):.2f} to {max(cell.efficiencies):.2f})"
+        target = f"{cell.target:.2f}{'' if cell.meets_target else ', **missed**'}"
+        losses = f"{_mean_loss(cell.outcomes):.3f}", f"{cell.loss_alone:.3f}"
+        choices = "; ".join(dict.fromkeys(_describe_choice(outcome.output) for outcome in cell.outcomes))
+        lines.append([f"`{cell.row}`", f"`{cell.job}`", efficiency, target, *losses, choices])
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _describe_choice(output: str) -> str:
+    return " ".join(re.findall(r"--pace \S+ --codec \w+", output)[-1:])
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

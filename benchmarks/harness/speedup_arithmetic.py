@@ -1,9 +1,10 @@
-"""The arithmetic of ``benchmarks.time_to_loss``, as pure functions."""
+"""The arithmetic of ``benchmarks.time_to_loss`` and ``benchmarks.final_model``, as pure functions."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from itertools import pairwise
 
 _MAX_MOVES = 10
 
@@ -38,6 +39,16 @@ def steps_to_reach(loss: float, loss_after: Callable[[int], float], num_steps: i
         raise ArithmeticError(f"one machine has diverged in {shorter} steps")
     fraction = (loss_after(shorter) - loss) / (loss_after(shorter) - loss_after(longer))
     return shorter * math.pow(longer / shorter, fraction)
+
+
+def interpolate_fraction(loss_by_fraction: Mapping[float, float], loss: float) -> float:
+    """Returns the fraction of the samples that gives this loss. The loss is taken as linear in the fraction's logarithm
+    between two points, and beyond the outermost ones."""
+    pairs = list(pairwise(sorted(loss_by_fraction.items(), reverse=True)))
+    if not all(longer[1] < shorter[1] for longer, shorter in pairs):
+        raise ArithmeticError(f"one machine's loss does not fall with more samples: {loss_by_fraction}")
+    (longer, lower), (shorter, higher) = next((pair for pair in pairs if loss <= pair[1][1]), pairs[-1])
+    return longer * math.pow(shorter / longer, (loss - lower) / (higher - lower))
 
 
 def all_reduce_bits(size_bytes: int, num_hosts: int) -> float:

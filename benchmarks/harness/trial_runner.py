@@ -66,7 +66,7 @@ def run_trial(trial: Trial, timeout_s: float) -> Outcome:
     with trial_directory(trial) as directory:
         with (_run_paceline if trial.method.library == "paceline" else _run_ranks)(trial, directory) as launch:
             processes, launch_s, join_times_s = launch
-            _wait(processes, directory, timeout_s)
+            wait_for_processes(processes, directory, timeout_s)
             total_s = time.monotonic() - launch_s
         losses = [] if (directory / "diverged").exists() else score_weights(trial, directory)
         if not losses or not all(loss < DIVERGED_LOSS for _, loss in losses):
@@ -118,12 +118,19 @@ class PacelineHosts:
     directory: Path
     exit_stack: ExitStack
 
+    @property
+    def names(self) -> str:
+        """The value of ``--hosts``."""
+        return ",".join(["localhost", *(host.address for host in self.machines.hosts[1:])])
+
     def start_run(self) -> subprocess.Popen[bytes]:
-        hosts = ",".join(["localhost", *(host.address for host in self.machines.hosts[1:])])
+        """Machines that are reached by SSH have the pretrained model already. Invited ones must fetch it."""
+        for cache in self.machines.caches[: 1 if self.trial.method.is_open else None]:
+            _copy_pretrained_model(RECIPES[self.trial.model].pretrained_name, cache)
         script = Path(ROOT, *self.trial.method.module.split(".")).with_suffix(".py")
         kind = "ddp" if self.trial.method.uses_trainer else "wrap"
         options = {f"PACELINE_{name.upper()}": value for name, value in self.trial.method.options}
-        where = () if self.trial.method.is_open else ("--hosts", hosts)
+        where = () if self.trial.method.is_open else ("--hosts", self.names)
         return self.start("run", *where, "--script-kind", kind, str(script), str(self.directory), **options)
 
     def join_others(self) -> dict[float, subprocess.Popen[bytes]]:
@@ -153,7 +160,6 @@ class PacelineHosts:
 
 @contextmanager
 def paceline_hosts(trial: Trial, directory: Path) -> Iterator[PacelineHosts]:
-    """Machines that are reached by SSH have the pretrained model already. Invited ones must fetch it."""
     variables = "OMP_NUM_THREADS PYTHONPATH HF_HUB_OFFLINE TOKENIZERS_PARALLELISM"
     num_hosts = len(trial.cluster.speeds)
     guests: dict[int, dict[int, int]] = {machine: {} for machine in range(1, num_hosts) if trial.method.is_open}
@@ -167,8 +173,6 @@ def paceline_hosts(trial: Trial, directory: Path) -> Iterator[PacelineHosts]:
         shaped_links(machines.public_hosts, trial.cluster),
         ExitStack() as exit_stack,
     ):
-        for cache in machines.caches[: 1 if guests else None]:
-            _copy_pretrained_model(RECIPES[trial.model].pretrained_name, cache)
         yield PacelineHosts(machines, trial, directory, exit_stack)
 
 
@@ -222,7 +226,7 @@ def _start_worker(trial: Trial, hosts: Sequence[Host], rank: int, directory: Pat
         return subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
 
 
-def _wait(workers: Sequence[subprocess.Popen[bytes]], directory: Path, timeout_s: float) -> None:
+def wait_for_processes(workers: Sequence[subprocess.Popen[bytes]], directory: Path, timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
     while True:
         exit_codes = [worker.poll() for worker in workers]

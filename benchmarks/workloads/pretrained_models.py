@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 DISTILGPT2 = "distilbert/distilgpt2"
-_PACKAGES = (
+PACKAGES = (
     *("asyncio", "email", "encodings", "http", "idlelib", "importlib"),
     *("logging", "multiprocessing", "tkinter", "unittest", "urllib", "xml"),
 )
@@ -55,7 +55,7 @@ def _load_classifier(name: str) -> Any:
 
     logging.set_verbosity_error()  # the head is new
     logging.disable_progress_bar()
-    return AutoModelForSequenceClassification.from_pretrained(name, num_labels=len(_PACKAGES), pad_token_id=_PADDING)
+    return AutoModelForSequenceClassification.from_pretrained(name, num_labels=len(PACKAGES), pad_token_id=_PADDING)
 
 
 def draw_lines(model_name: str, num_samples: int) -> tuple[Tensor, Tensor]:
@@ -84,7 +84,7 @@ def _draw_rows(
 
     library = Path(sysconfig.get_paths()["stdlib"])
     labelled = []
-    for label, package in enumerate(_PACKAGES):
+    for label, package in enumerate(PACKAGES):
         sources = (path.read_text(errors="ignore") for path in (library / package).rglob("*.py"))
         texts = sorted({text for source in sources for text in split(source)})
         labelled += [(text, label) for text in random.Random(0).sample(texts, min(len(texts), _MAX_TEXTS_PER_PACKAGE))]
