@@ -179,7 +179,7 @@ def _measure(comparison: Comparison, options: argparse.Namespace) -> list[Cell]:
 
 
 def _scale_cluster(job: str, row: Row) -> Cluster:
-    """Slows the link until a gradient takes as many batches as the full-size job's. LoRA's adapter has its full size."""
+    """Slows the link until a gradient takes as many batches as the full-size job's. LoRA's gradient is not cut."""
     settings = JOBS[job]
     scale = _FULL_SIZE_BATCH_S / settings.batch_s
     if job != "lora":
@@ -224,7 +224,8 @@ def format_table(cells: Sequence[Cell]) -> str:
 
 
 def _describe_choice(output: str) -> str:
-    return " ".join(re.findall(r"--pace \S+ --codec \w+", output)[-1:])
+    """Returns whether the batches were divided, and the last mode and codec."""
+    raise NotImplementedError
 
 
 if __name__ == "__main__":

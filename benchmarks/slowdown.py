@@ -12,6 +12,7 @@ import argparse
 import sys
 import time
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from pathlib import Path
 from statistics import linear_regression
 
@@ -97,8 +98,8 @@ def measure(trial: Trial, fault: str, options: argparse.Namespace) -> float:
                     raise TrialError(f"the run has ended too early, or hangs:\n{log.read_text()[-3000:]}")
                 time.sleep(_POLL_INTERVAL_S)
 
-        num_warmup_batches = _WARMUP_STEPS * len(trial.cluster.speeds)
-        wait_until(lambda: len(_read_step_times(directory, 0.0)) >= num_warmup_batches)
+        num_warmup_samples = _WARMUP_STEPS * trial.batch_size * len(trial.cluster.speeds)
+        wait_until(lambda: sum(size for _, size in _read_steps(directory, 0.0)) >= num_warmup_samples)
         if fault == "link":
             slow = replace(trial.cluster, bits_per_s=trial.cluster.bits_per_s / _LINK_FACTOR)
             hosts.exit_stack.enter_context(shaped_links(hosts.machines.hosts[-1:], slow))
@@ -108,20 +109,22 @@ def measure(trial: Trial, fault: str, options: argparse.Namespace) -> float:
             print(f"  {time.strftime('%H:%M:%S')} the last {fault} becomes slow", flush=True)
         start_s = time.monotonic() + (options.after if fault else 0.0)
         wait_until(lambda: time.monotonic() > start_s + options.seconds)
-        times_s = _read_step_times(directory, start_s)
+        steps = _read_steps(directory, start_s)
         for line in log.read_text().splitlines():
             if options.verbose or "auto  " in line:
                 print(f"  {line}")
-    if len(times_s) < 2:
+    if len(steps) < 2:
         return 0.0
+    times_s, sizes = zip(*steps, strict=True)
     # A fitted slope does not depend on where the window begins. It misses a stall at either end, so the count caps it.
-    slope = linear_regression(times_s, range(len(times_s))).slope
-    return trial.batch_size * float(min(slope, (len(times_s) + len(trial.cluster.speeds)) / options.seconds))
+    slope = linear_regression(times_s, list(accumulate(sizes))).slope
+    return float(min(slope, (sum(sizes) + sum(sizes[-len(trial.cluster.speeds) :])) / options.seconds))
 
 
-def _read_step_times(directory: Path, since_s: float) -> list[float]:
+def _read_steps(directory: Path, since_s: float) -> list[tuple[float, int]]:
+    """Returns the time and the samples of each worker's steps."""
     *lines, _ = (directory / STEP_LOG).read_text().split("\n")
-    return sorted(time_s for line in lines if (time_s := float(line.split()[0])) > since_s)
+    return sorted((float(at), int(size)) for at, *_, size in map(str.split, lines) if float(at) > since_s)
 
 
 if __name__ == "__main__":

@@ -131,7 +131,7 @@ class _FaultyRun:
 
     def _read_steps(self, since_s: float) -> list[tuple[int, str]]:
         *lines, _ = (self._directory / STEP_LOG).read_text().split("\n")
-        return [(int(step), host) for time_s, step, host in map(str.split, lines) if float(time_s) > since_s]
+        return [(int(step), host) for time_s, step, host, _ in map(str.split, lines) if float(time_s) > since_s]
 
     def _failure(self) -> TrialError:
         output = (self._directory / "0.log").read_text()[-3000:]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
@@ -22,13 +21,6 @@ _DILOCO_FRAGMENTS = 4
 def model_all_reduce_bits(model: str, codec_name: str, num_hosts: int) -> float:
     codec, count = make_codec(codec_name), count_parameters(model)
     return all_reduce_bits(codec.encoded_size_bytes(count) if codec else 4 * count, num_hosts)
-
-
-def constant_method(output: str) -> Method | None:
-    """Reads the pace and codec that ``--auto`` chose from a run's output. Returns None if they changed in the run."""
-    choices = re.findall(r"\bauto  (.*)", output)
-    match = re.match(r"--pace (overlap\S+) --codec (\w+):", choices[0]) if len(choices) == 1 else None
-    return match and Method("paceline", (("codec", match[2]), ("pace", match[1]), ("scale_lr", "auto")))
 
 
 @dataclass(frozen=True)
@@ -67,9 +59,10 @@ class LossComparison:
             phases = self._alone_phases(self._num_steps_alone)
             return Score(self.title, str(row), seed, self._script_lr, curve, 1, 1, phases, timed.step_cpu_s, timed.load)
         if row.kind == "paceline" or row.is_timed_whole:
-            timed, outcome = self._run_paceline(row, seed) if row.kind == "paceline" else self._run_rival(row, seed)
+            outcome = self.run(self.paceline_trial(row, seed)) if row.kind == "paceline" else self._run_rival(row, seed)
+            timed = outcome
             phases = self._measured_phases(timed)
-            curve = [(timed.times_s[step], loss) for step, loss in outcome.losses[:-1] if timed.losses]
+            curve = [(timed.times_s[step], loss) for step, loss in outcome.losses[:-1]]
         else:
             outcome = self._run_untimed(row, seed)
             timed = self._time_few_steps(row)
@@ -90,21 +83,9 @@ class LossComparison:
         trial = replace(self._trial(self._method(row), self.cluster), lr=self.fixed_lr or self._script_lr, seed=seed)
         return replace(trial, num_evaluations=1) if trial.method.is_open else trial  # its steps are not known before
 
-    def _run_paceline(self, row: Row, seed: int) -> tuple[Outcome, Outcome]:
-        """Returns the run that gives the time, and the one that gives the losses. If the first seed's run has kept the
-        options with which ``--auto`` began, the other seeds need no pauses."""
-        trial = self.paceline_trial(row, seed)
-        if seed and not row.is_timed_whole and not trial.method.is_open:
-            timed = self.run(replace(trial, seed=0))
-            if timed.losses and (method := constant_method(timed.output)):
-                return timed, self.run(replace(trial, method=method, cluster=Cluster((1,) * self._num_hosts)))
-        outcome = self.run(trial)
-        return outcome, outcome
-
-    def _run_rival(self, row: Row, seed: int) -> tuple[Outcome, Outcome]:
+    def _run_rival(self, row: Row, seed: int) -> Outcome:
         lr = self.fixed_lr or self._run_untimed(row, 0).trial.lr
-        outcome = self.run(replace(self._trial(self._method(row), self.cluster), lr=lr, seed=seed))
-        return outcome, outcome
+        return self.run(replace(self._trial(self._method(row), self.cluster), lr=lr, seed=seed))
 
     def seconds_alone(self, loss: float, seed: int) -> float:
         return self._alone_phases(self._steps_alone(loss, seed)).total_s

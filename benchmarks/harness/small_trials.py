@@ -34,7 +34,7 @@ def run_small_trial(trial: Trial) -> Outcome:
 
 def _run_python(trial: Trial, script: str, directory: Path) -> float:
     (directory / "train.py").write_text(script)
-    command = [sys.executable, "train.py", str(directory)]
+    command = [sys.executable, "train.py"]
     with (directory / "0.log").open("wb") as log:
         process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
     try:
@@ -47,9 +47,10 @@ def _run_python(trial: Trial, script: str, directory: Path) -> float:
 
 def _run_paceline(trial: Trial, script: str, directory: Path) -> float:
     with paceline_hosts(trial, directory) as hosts:
-        hosts.machines.write("train.py", script)
+        for name, text in ("train.py", script), ("trial.json", (directory / "trial.json").read_text()):
+            hosts.machines.write(name, text, old=text)
         flags = shlex.split(dict(trial.method.options)["flags"])
-        process = hosts.start("run", "--hosts", hosts.names, *flags, "train.py", str(directory))
+        process = hosts.start("run", "--hosts", hosts.names, *flags, "train.py")
         wait_for_processes([process], directory, _TIMEOUT_S)
         return _score(trial, hosts.machines.disks[0])
 
@@ -58,7 +59,7 @@ def _score(trial: Trial, project: Path) -> float:
     with chdir(project):
         model = small_jobs.JOBS[trial.model].make_model().eval()
         if trial.model != "lora":
-            model.load_state_dict(torch.load("model.pt"))
+            model.load_state_dict(torch.load("model.pt"))  # noqa: TID251  the script has just saved it
     _, held_out = small_jobs.load_rows(trial.model)
     with torch.no_grad():
         return torch.stack([model(batch) for batch in held_out.split(_SCORED_BATCH_SIZE)]).mean().item()

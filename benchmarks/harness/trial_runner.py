@@ -128,7 +128,7 @@ class PacelineHosts:
         for cache in self.machines.caches[: 1 if self.trial.method.is_open else None]:
             _copy_pretrained_model(RECIPES[self.trial.model].pretrained_name, cache)
         script = Path(ROOT, *self.trial.method.module.split(".")).with_suffix(".py")
-        kind = "ddp" if self.trial.method.uses_trainer else "wrap"
+        kind = "trainer" if self.trial.method.uses_trainer else "wrap"
         options = {f"PACELINE_{name.upper()}": value for name, value in self.trial.method.options}
         where = () if self.trial.method.is_open else ("--hosts", self.names)
         return self.start("run", *where, "--script-kind", kind, str(script), str(self.directory), **options)

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Struct
 
 DIVERGED_LOSS = 100.0  # an untrained model has at most 5
-STEP_LOG = "steps.log"  # if it exists, each worker adds a line for a step: the time, the run's count, the machine
+STEP_LOG = "steps.log"  # if it exists, each worker adds a line for a step: time, run's count, machine, samples
 SLOWDOWN_FILE = "slowdown"  # RANK.slowdown, a symbolic link to a number, makes that worker's batches so much longer
 
 
@@ -34,6 +34,11 @@ class Method(Struct, frozen=True):
     @property
     def module(self) -> str:
         return f"benchmarks.workloads.{'timed_trainer' if self.uses_trainer else 'timed_training'}"
+
+    @property
+    def is_auto(self) -> bool:
+        """True with ``--auto``, which keeps the steps of one machine if it can."""
+        return "auto" in dict(self.options)
 
     @property
     def is_open(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file, save_file
 from torch import Tensor, nn, optim
 
 from benchmarks.workloads import pretrained_models
@@ -41,20 +42,20 @@ class SmallJob(NamedTuple):
 
 
 def prepare(name: str) -> None:
-    path = PREPARED / f"{name}.pt"
+    path = PREPARED / f"{name}.safetensors"
     if not path.exists():
         PREPARED.mkdir(parents=True, exist_ok=True)
         job = JOBS[name]
         torch.manual_seed(0)
-        rows = [each.clone() for each in job.make_rows(job.num_steps * job.batch_size)]
-        torch.save(rows, path.with_suffix(".tmp"))
+        training, held_out = (rows.contiguous().clone() for rows in job.make_rows(job.num_steps * job.batch_size))
+        save_file({"training": training, "held_out": held_out}, path.with_suffix(".tmp"))
         path.with_suffix(".tmp").rename(path)
 
 
 def load_rows(name: str) -> tuple[Tensor, Tensor]:
     """Returns the rows to train on, and the held-out ones."""
-    training, held_out = torch.load(PREPARED / f"{name}.pt")
-    return training, held_out
+    rows = load_file(PREPARED / f"{name}.safetensors")
+    return rows["training"], rows["held_out"]
 
 
 def draw_training_rows(name: str, num_steps: int, seed: int) -> Tensor:
@@ -139,7 +140,7 @@ class DigitsResNet(nn.Module):
         self.bn1 = nn.BatchNorm2d(64)
         self.layer1 = nn.Sequential(ResidualBlock(64, 64), ResidualBlock(64, 64))
         self.layer2 = nn.Sequential(ResidualBlock(64, 128), ResidualBlock(128, 128))
-        self.load_state_dict(torch.load(PREPARED / "resnet.pt"))
+        self.load_state_dict(load_file(PREPARED / "resnet.safetensors"))
         self.head = nn.Linear(128, 10)
 
     def forward(self, rows: Tensor) -> Tensor:
@@ -167,12 +168,11 @@ class ResidualBlock(nn.Module):
 def _prepare_resnet(num_samples: int) -> tuple[Tensor, Tensor]:
     """Also saves the weights. The images are scikit-learn's digits, each time with another distortion and noise."""
     from huggingface_hub import hf_hub_download
-    from safetensors.torch import load_file
     from sklearn.datasets import load_digits
 
     weights = load_file(hf_hub_download(_RESNET, "model.safetensors"))
-    kept = ("conv1", "bn1", "layer1", "layer2")
-    torch.save({name: value for name, value in weights.items() if name.startswith(kept)}, PREPARED / "resnet.pt")
+    kept = {name: value for name, value in weights.items() if name.startswith(("conv1", "bn1", "layer1", "layer2"))}
+    save_file(kept, PREPARED / "resnet.safetensors")
     pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
 
     def distort(indices: Tensor) -> Tensor:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import msgspec
@@ -16,8 +15,8 @@ from benchmarks.workloads.small_jobs import PREPARED, draw_training_rows
 from benchmarks.workloads.stretched_layers import stretch_layers
 
 
-def main(directory: Path) -> None:
-    trial = msgspec.json.decode((directory / "trial.json").read_bytes(), type=Trial)
+def main() -> None:
+    trial = msgspec.json.decode(Path("trial.json").read_bytes(), type=Trial)
     set_seed(trial.seed)
     rows = draw_training_rows(trial.model, trial.num_steps, trial.seed)
     dataset = Dataset.from_dict({"input_ids": [row[row > 0].tolist() for row in rows]})
@@ -43,4 +42,4 @@ def main(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main()

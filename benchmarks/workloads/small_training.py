@@ -1,8 +1,7 @@
-"""The ``train.py`` of ``benchmarks.final_model``: trains the job of ``DIRECTORY/trial.json``, and saves its weights."""
+"""The ``train.py`` of ``benchmarks.final_model``: trains the job of ``trial.json``, and saves its weights."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +17,8 @@ from benchmarks.workloads.stretched_layers import stretch_layers
 from benchmarks.workloads.trial_steps import lr_factor
 
 
-def main(directory: Path) -> None:
-    trial = msgspec.json.decode((directory / "trial.json").read_bytes(), type=Trial)
+def main() -> None:
+    trial = msgspec.json.decode(Path("trial.json").read_bytes(), type=Trial)
     job = JOBS[trial.model]
     torch.manual_seed(trial.seed)
     model = job.make_model()
@@ -40,8 +39,8 @@ def main(directory: Path) -> None:
             torch.nn.utils.clip_grad_norm_(model.parameters(), job.max_grad_norm)
         optimizer.step()
         scheduler.step()
-    torch.save(model.state_dict(), "model.pt")
+    torch.save(model.state_dict(), "model.pt")  # noqa: TID251  as users do
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main()

@@ -31,20 +31,24 @@ def main(directory: Path) -> None:
     model = recipe.model()
     samples, _ = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))
     optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr)
-    scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, trial.num_steps))
     times_s = []
 
     class StretchedTrainer(library.Trainer):  # type: ignore[misc]
+        def create_scheduler(self, num_training_steps: int, **_: Any) -> Any:
+            self.lr_scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, num_training_steps))
+            return self.lr_scheduler
+
         def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
             return model(inputs["rows"])
 
-        def training_step(self, *args: Any) -> Any:
+        def training_step(self, model: Any, inputs: Any, *args: Any) -> Any:
+            num_samples = len(inputs["rows"])
             times_s.append(time.monotonic())
             start_s = time.thread_time()
-            loss = super().training_step(*args)
+            loss = super().training_step(model, inputs, *args)
             if trial.cluster.batch_s:
-                _pause(trial.cluster, directory, time.thread_time() - start_s)
-            log_step(directory, self.state.global_step + 1)
+                _pause(trial.cluster, directory, num_samples / trial.batch_size, time.thread_time() - start_s)
+            log_step(directory, self.state.global_step + 1, num_samples)
             return loss
 
     arguments = library.TrainingArguments(
@@ -59,17 +63,17 @@ def main(directory: Path) -> None:
         use_cpu=True,
     )
     rows = [{"rows": row} for row in samples]
-    StretchedTrainer(model, arguments, train_dataset=rows, optimizers=(optimizer, scheduler)).train()
+    StretchedTrainer(model, arguments, train_dataset=rows, optimizers=(optimizer, None)).train()
     outcome = Outcome(trial, [], [*times_s, time.monotonic()], [0.0], 0.0)
     save_weights(model, arguments.process_index, directory / f"{trial.num_steps}.weights")
     (directory / f"{arguments.process_index}.json").write_bytes(msgspec.json.encode(outcome))
 
 
-def _pause(cluster: Cluster, directory: Path, computed_s: float) -> None:
+def _pause(cluster: Cluster, directory: Path, num_batches: float, computed_s: float) -> None:
     batch_s = cluster.batch_s * max(cluster.speeds) / cluster.speeds[int(platform.node().removeprefix("host"))]
     descriptor = os.open(directory / f"{platform.node()}.lock", os.O_RDONLY | os.O_CREAT)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
-    time.sleep(max(batch_s - computed_s, 0.0))
+    time.sleep(max(num_batches * batch_s - computed_s, 0.0))
     os.close(descriptor)
 
 

@@ -40,17 +40,16 @@ def main(directory: Path) -> None:
     samples, held_out = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))
     faster_kernel = {} if is_timed else {"fused": True}
     optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr, **faster_kernel)
-    num_steps = trial.num_steps
+    num_steps = trial.num_steps * (len(speeds) if trial.method.is_auto or trial.method.is_open else 1)
     scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, num_steps))
-    evaluated_steps = {trial.num_steps * n // trial.num_evaluations for n in range(1, trial.num_evaluations)}
     cores = list(os.sched_getaffinity(0))
 
     parts = Parts(
         model, optimizer, scheduler, samples, held_out[: is_timed * _NUM_VALIDATION_BATCHES * trial.batch_size]
     )
     with LIBRARIES[trial.method.library](trial, parts) as replica:
-        if trial.method.is_open:
-            num_steps = len(cast(Sized, replica.loader))  # those of one machine
+        num_own_steps = len(cast(Sized, replica.loader)) if trial.method.is_auto else trial.num_steps
+        evaluated_steps = {num_own_steps * n // trial.num_evaluations for n in range(1, trial.num_evaluations)}
         sample_s = trial.cluster.batch_s / trial.batch_size * max(speeds) / speeds[replica.rank]
         worked_before_s = worked_s(cores)
         times_s = []  # virtual hosts share a clock
@@ -83,7 +82,7 @@ def main(directory: Path) -> None:
             delay_s = _queued_s() - queued_s  # a host with a core of its own would not have lost this time
             scheduler.step()
             times_s.append(time.monotonic())
-            log_step(directory, replica.count_run_steps())
+            log_step(directory, replica.count_run_steps(), len(batch))
             if step in evaluated_steps:
                 cpu_s += time.process_time()
                 evaluations_s.append(_evaluate(model, replica, sample_s))

@@ -25,11 +25,11 @@ def sleep_until(time_s: float) -> None:
     time.sleep(max(time_s - time.monotonic(), 0.0))
 
 
-def log_step(directory: Path, step: int) -> None:
+def log_step(directory: Path, step: int, num_samples: int) -> None:
     """Does not use ``open``, whose files paceline cuts back when it restarts a script."""
     if (directory / STEP_LOG).exists():
         descriptor = os.open(directory / STEP_LOG, os.O_WRONLY | os.O_APPEND)
-        os.write(descriptor, f"{time.monotonic()} {step} {platform.node()}\n".encode())
+        os.write(descriptor, f"{time.monotonic()} {step} {platform.node()} {num_samples}\n".encode())
         os.close(descriptor)
 
 

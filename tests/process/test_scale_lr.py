@@ -82,9 +82,3 @@ def test_back_off_is_noted_once_despite_kill_and_resume(script: str, runner: Run
     assert not kill.exists()
     assert first["weights"] == second["weights"]
     assert [output.count("lowers its factor") for output in outputs] == [1, 0]
-
-
-def test_sgd_at_high_rate_keeps_accuracy() -> None:
-    from benchmarks.final_model import CASES, score
-
-    assert score(CASES["sgd-0.5"], 0, "auto") > 85  # about 96 without a factor, and 30 without the back-off

@@ -1,4 +1,4 @@
-"""Claims that the figures of ``benchmarks.time_to_loss`` rest on."""
+"""Claims that the figures of ``benchmarks.time_to_loss`` and ``benchmarks.final_model`` rest on."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import two_hosts
-from benchmarks.harness.loss_comparison import LossComparison, Row, constant_method
-from benchmarks.harness.speedup_arithmetic import search_lr, steps_to_reach
+from benchmarks.harness.loss_comparison import LossComparison, Row
+from benchmarks.harness.speedup_arithmetic import interpolate_fraction, search_lr, steps_to_reach
 from benchmarks.harness.trials import Cluster, Method, Outcome, ResultFile, Trial
 
 
@@ -70,14 +70,16 @@ def test_paceline_gets_rate_of_machine_alone_without_search() -> None:
     assert [trial.lr for trial in trials if trial.method.library == "paceline"] == [0.8]
 
 
-FIRST_CHOICE = "auto  --pace overlap:4:1 --codec int8: the run measures its machines and links while it trains\n"
+@pytest.mark.parametrize("fraction", [0.3, 0.6, 0.75, 0.9, 1.1])
+def test_efficiency_is_exact_if_loss_falls_with_logarithm_of_samples(fraction: float) -> None:
+    curve = {each: 2 - math.log(each) for each in (0.5, 0.75, 1.0)}
+    assert interpolate_fraction(curve, 2 - math.log(fraction)) == pytest.approx(fraction)
 
 
-def test_further_seeds_need_no_pauses_only_if_auto_has_kept_first_choice() -> None:
-    options = (("codec", "int8"), ("pace", "overlap:4:1"), ("scale_lr", "auto"))
-    assert constant_method(f"{FIRST_CHOICE}done in 12:00\n") == Method("paceline", options)
-    assert constant_method(f"{FIRST_CHOICE}07:21:15 auto  averages every 8 steps with int8\n") is None
-    assert constant_method("done in 12:00\n") is None
+def test_efficiency_uses_enclosing_points_of_falling_curve() -> None:
+    assert interpolate_fraction({0.25: 9.0, 0.5: 3.0, 1.0: 2.0}, 6.0) == pytest.approx(0.125**0.5)
+    with pytest.raises(ArithmeticError, match="does not fall"):
+        interpolate_fraction({0.5: 2.0, 1.0: 2.1}, 2.0)
 
 
 def test_two_hosts_are_compared_with_steps_that_one_host_needs_for_their_loss(tmp_path: Path) -> None:

@@ -345,3 +345,25 @@ def test_sgd_at_sync_halves_factor_when_gradient_turns_back(places):
         return factors
 
     assert run_on(places, body, scale_lr="auto") == [pytest.approx([3, 3, 1.5, 1.515])] * 3
+
+
+@pytest.mark.slow
+def test_sgd_at_high_rate_keeps_accuracy():
+    from sklearn.datasets import load_digits
+
+    pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+    torch.manual_seed(0)
+    layers = nn.Sequential(nn.Linear(64, 48), nn.ReLU(), nn.Linear(48, 48), nn.ReLU(), nn.Linear(48, 10)).double()
+    batches = torch.randint(len(labels), (4, 200, 32))
+
+    def body(run):
+        model = deepcopy(layers)
+        _, optimizer = run.wrap(model, optim.SGD(model.parameters(), lr=0.5))
+        for batch in batches[run.rank]:
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(pixels[batch] / 16), labels[batch]).backward()
+            optimizer.step()
+        run.barrier()
+        return (model(pixels / 16).argmax(1) == labels).double().mean()
+
+    assert run_job(body, workers=4, pace="overlap:4:1", scale_lr="auto")[0] > 0.85
