@@ -20,8 +20,8 @@ _SAMPLERS = (*_SEEDED_SAMPLERS, "RandomSampler", "SubsetRandomSampler", "Weighte
 
 
 class DividedSampler(ABC):
-    """Gives this rank its part of the batches of ``batch_sampler``. The attributes are those that Accelerate reads from its own
-    ``BatchSamplerShard``."""
+    """Gives this rank its part of the batches of ``batch_sampler``. The attributes are those that Accelerate reads from
+    its own ``BatchSamplerShard``."""
 
     split_batches = True
 
@@ -107,7 +107,7 @@ def find_loader_obstacle(loader: DataLoader[Any], batch_sampler: Any) -> str:
         kind = type(sampler)
         if kind.__name__ not in names or kind.__module__.partition(".")[0] not in _KNOWN_PACKAGES:
             return f"the loader uses {kind.__name__}"
-    return "the data set is smaller than a batch" * (len(batch_sampler.sampler) < batch_sampler.batch_size)
+    return "the data set is smaller than a batch" if len(batch_sampler.sampler) < batch_sampler.batch_size else ""
 
 
 def find_divided_sampler(loader: DataLoader[Any] | None) -> DividedSampler | None:
