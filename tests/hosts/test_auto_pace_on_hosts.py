@@ -73,27 +73,12 @@ def assert_trained_with_choice(ended: CommandResult, first: CommandResult | None
     assert config["pace"].startswith(pace)
 
 
-@pytest.mark.long
-@pytest.mark.skipif(SERVER is None, reason="sshd is not installed (openssh-server)")
-@pytest.mark.parametrize("script", [WRAP_SCRIPT, DDP_SCRIPT], ids=["wrap", "ddp"])
-def test_ssh_run_overlaps(
-    script: str, runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    runner.write("train.py", script)
-    keys = tmp_path_factory.mktemp("keys")
-    command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--port", "29500", *AUTO_FLAGS)
-    with ssh_server(hosts[1], keys, private_directory=tmp_path_factory.mktemp("unused")) as path:
-        trust(hosts[1], keys)
-        ended = runner.start_in(hosts[0].exec_prefix, *command, "train.py", PATH=path).end()
-    assert_trained_with_choice(ended)
-    assert (ended.out + ended.err).count("--scale-lr auto should") == 1
-
-
 @pytest.mark.slow
 @pytest.mark.skipif(SERVER is None, reason="sshd is not installed (openssh-server)")
-def test_short_flag_scales_lr_and_starts_script_once(
+def test_short_flag_begins_with_sync_and_starts_script_once(
     runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    hosts[1].slow("1gbit")
     creates_output = "run.rank or os.mkdir('out')\nmodel = "
     runner.write("train.py", WRAP_SCRIPT.replace("model = ", creates_output, 1).replace("ones", "randn"))
     keys = tmp_path_factory.mktemp("keys")
@@ -101,10 +86,9 @@ def test_short_flag_scales_lr_and_starts_script_once(
     with ssh_server(hosts[1], keys, private_directory=runner.cwd) as path:
         trust(hosts[1], keys)
         ended = runner.start_in(hosts[0].exec_prefix, *command, PATH=path).end()
-    assert_trained_with_choice(ended)
+    assert_trained_with_choice(ended, pace="sync")
     assert "warning" not in ended.out + ended.err
     assert "x the speed of the first machine alone" in ended.out
-    assert 1 < float(re.findall(r"lr_scale ([\d.]+)", ended.out)[-1]) <= 2
 
 
 @pytest.mark.long

@@ -52,7 +52,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.01)
 loader = torch.ones(20, 4, 4)"""
     + _LOOP,
 }
-WITH_TRIAL = "--codec", "auto"  # with --auto, a run of --hosts makes no trial
+WITH_TRIAL = "--codec", "auto", "--servers", "1"  # without servers, a run of --hosts makes no trial
 READS_VARIABLE = "os.environ['SLOPE']"
 
 
@@ -77,9 +77,8 @@ def assert_failed_once(*commands: CommandResult) -> None:
     assert (commands[0].code, output.count("Traceback"), "not measured" in output) == (1, 1, False), output
 
 
-@pytest.mark.parametrize("kind", ["wrap", "ddp"])
-def test_failed_trial_shows_output_machine_and_fix(machines: Machines, kind: str) -> None:
-    ended = run(machines, SCRIPTS[kind].replace("# START", READS_VARIABLE), *WITH_TRIAL)
+def test_failed_trial_shows_output_machine_and_fix(machines: Machines) -> None:
+    ended = run(machines, SCRIPTS["wrap"].replace("# START", READS_VARIABLE), *WITH_TRIAL)
     assert_failed_once(ended)
     assert ended.out.count("it loads") == 1
     assert "on 10.77.0.2 raised KeyError: 'SLOPE'" in ended.error
@@ -103,8 +102,7 @@ def test_wrong_shape_in_trial_is_not_repeated(machines: Machines) -> None:
     [
         ("wrap", "# START", "assert str(run.pace) == 'sync'"),
         ("wrap", "# STEP", "{True: 1}[run.is_main or run.rank > 0]"),
-        ("ddp", "# WRAPPED", "assert model.module.bias == 0"),
-        ("ddp", "# START", "import wandb; len(wandb.name)"),
+        ("wrap", "# START", "import wandb; len(wandb.name)"),
     ],
 )
 def test_script_that_fails_only_in_trial_runs(machines: Machines, kind: str, place: str, line: str) -> None:

@@ -84,7 +84,7 @@ def test_run_names_slow_link_and_other_cpu(start: Start) -> None:
     assert sum(machine["share"] for machine in shown["machine_statuses"]) == pytest.approx(1)
 
 
-def test_open_run_starts_once_and_adapts_to_machines(start: Start) -> None:
+def test_open_run_adapts_to_machines(start: Start) -> None:
     machines = start(3, SLOWABLE_SCRIPT, nat={1: {}})
     shared = machines.shared_directory
     words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--max-workers", "4", "--auto"
@@ -94,12 +94,14 @@ def test_open_run_starts_once_and_adapts_to_machines(start: Start) -> None:
     machines.await_steps(0, 1, 2)
     machines.hosts[2].slow("1mbit")
     running.wait_for_output(f"({THIRD} has ")
+    running.wait_for_output("checkpoint of step")
+    machines.wait(lambda: len((shared / "starts").read_text()) == 6, "the restart with local steps")
     machines.await_steps(0, 1, 2, count=24)
     (shared / "slow-1").touch()
     running.wait_for_output(f"{SECOND} is paused: it computes a step in")
     machines.wait(lambda: "computes a step" in machines.saved_table(1).members[1].wait_reason, "the reason")
     machines.await_steps(0, 2, count=24)
-    assert sorted((shared / "starts").read_text()) == ["0", "1", "2"]
+    assert sorted((shared / "starts").read_text()) == [*"001122"]
     machines.hosts[2].slow("1gbit")
     (shared / "hurry").touch()
     ended = running.end()
@@ -130,26 +132,8 @@ def test_resume_and_failover_keep_choosing(start: Start) -> None:
     machines.await_steps(1)
 
 
-@pytest.mark.parametrize("table", ["paceline.Embedding(4)", "torch.nn.Embedding(8, 4, sparse=True)"])
-def test_run_starts_again_at_sync_if_script_refuses_local_steps(start: Start, table: str) -> None:
-    script = f"""
-import torch, paceline
-run = paceline.init()
-model = torch.nn.Sequential({table}, torch.nn.Linear(4, 1))
-loader = torch.utils.data.DataLoader(torch.arange(8), 4)
-model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), 0.01), loader)
-for batch in loader:
-    optimizer.zero_grad()
-    model(batch).mean().backward()
-    optimizer.step()
-"""
-    words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--auto", "train.py"
-    ended = start(1, script).paceline(0, "run", *words).end()
-    assert (ended.code, "To start it only once, add --pace sync" in ended.err) == (0, True), ended.out + ended.err
-
-
 # These would train for ten minutes, but their steps take no time once the file "hurry" exists.
-FAST_LINK_SCRIPTS = {
+LONG_SCRIPTS = {
     "wrap": SLOWABLE_SCRIPT.replace("2400", "8000"),
     "ddp": """
 import os, sys, time
@@ -173,12 +157,15 @@ with open(f"{board}/result-{machine}", "w") as file:
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("kind", FAST_LINK_SCRIPTS)
-def test_run_on_fast_link_changes_to_sync(start: Start, kind: str) -> None:
-    machines = start(2, FAST_LINK_SCRIPTS[kind])
+@pytest.mark.parametrize("kind", LONG_SCRIPTS)
+def test_run_takes_local_steps_while_link_is_slow(start: Start, kind: str) -> None:
+    machines = start(2, LONG_SCRIPTS[kind])
     shared = machines.shared_directory
+    machines.hosts[1].slow("1mbit")
     running = machines.paceline(0, "run", "--hosts", f"localhost,{SECOND}", "--auto", "train.py", f"at:{shared}")
-    running.wait_for_output("so the script starts again from a checkpoint")
+    running.wait_for_output("To begin that way, add --pace overlap")
+    machines.hosts[1].slow("1gbit")
+    running.wait_for_output("averages at every step")
     (shared / "hurry").touch()
     ended = running.end()
     assert (ended.code, "warning" in ended.out + ended.err) == (0, False), ended.out + ended.err

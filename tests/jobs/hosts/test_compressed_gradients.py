@@ -19,7 +19,8 @@ from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.hosts.allreduce import dense_buffers, gradient_buckets, reducers
 from paceline.paces import Async, Bounded, Local, Quorum
 from paceline.protocol.hosts.clipped_residuals import ResidualScaler
-from tests.support.jobs.driver import run_job
+from paceline.protocol.hosts.pace_choice import SIZE_RATIO_BY_CODEC
+from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.host_traffic import TrafficCounts
 from tests.support.jobs.host_traffic import seen as seen
 from tests.support.jobs.remote_training import OPTIMIZER_FACTORIES, train, train_irregular_steps
@@ -215,3 +216,38 @@ def test_coalesced_buckets_are_encoded_whole(monkeypatch: pytest.MonkeyPatch) ->
         assert sorted(param for bucket in large for param in bucket.param_indices) == list(range(8))
         for small_bucket in each:
             assert sum(bucket.start <= small_bucket.start and small_bucket.stop <= bucket.stop for bucket in large) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("way", "first", "second"),
+    [("1+1", "int4", "none"), pytest.param("2+2", "none", "int8", marks=pytest.mark.long)],
+)
+def test_requested_codec_applies_at_sync_without_star_or_copy_of_state(
+    way: str, first: str, second: str, seen: TrafficCounts
+) -> None:
+    def body(run: Any) -> tuple[list[Any], list[float], int]:
+        torch.manual_seed(0)
+        model = nn.Linear(300, 100)
+        model, optimizer = run.wrap(model, optim.Adam(model.parameters()))
+        inputs = torch.randn(12, 300, generator=torch.Generator().manual_seed(run.rank))
+        runtime = run.worker.runtime
+        links = []
+        for step, batch in enumerate(inputs):
+            if not run.rank and step == 4:
+                local_runtime(run).context.run_state.requested_codec[0] = 1 + CODECS.index(second)
+            links.append(runtime.state.groups[0]._peer_links)
+            optimizer.zero_grad()
+            model(batch).square().mean().backward()
+            optimizer.step()
+        return links, model.weight.flatten().tolist(), runtime.channel.inbox.received_bytes
+
+    places = PLACEMENTS[way]
+    results = run_job(body, workers=len(places), elsewhere=True, hosts=places, codec=first)
+    links, weights, received_bytes = results[places.index("b")]
+    old, new = dict.fromkeys(links)
+    ratio = SIZE_RATIO_BY_CODEC[second] / SIZE_RATIO_BY_CODEC[first]
+    assert new.sent_bytes / links.count(new) == pytest.approx(ratio * old.sent_bytes / links.count(old), rel=0.1)
+    assert all(result[1] == weights for result in results)
+    assert seen.alone == 0
+    assert received_bytes < 1.1 * 4 * len(weights)  # at most the initial weights

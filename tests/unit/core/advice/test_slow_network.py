@@ -44,7 +44,7 @@ def test_single_outage_is_not_reported(num_steps_before: int) -> None:
     [
         ({"engine": "torchrun"}, "PACELINE_AUTO=1"),
         ({"pace": "async", "codec": "bf16"}, "--auto in place of --pace async --codec bf16"),
-        ({"split_batches": True}, "--codec auto"),
+        ({"split_batches": True}, "--auto"),
         ({"batches_per_step": 2}, "a larger batch_size"),
         ({"step_times": "1,1"}, "--codec int4"),
         ({"step_times": "1,1", "codec": "int4"}, "a larger batch_size"),
