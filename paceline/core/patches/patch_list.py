@@ -472,8 +472,9 @@ TORCH_GROUPS = Patch(
 )
 ACCELERATE = Patch(
     "accelerate.state:PartialState.__init__",
+    *_in_each("accelerate.data_loader", "DataLoaderStateMixin.begin DataLoaderStateMixin.end"),
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports accelerate",
-    why="on the CPU and on Apple's GPU, each rank would train alone",
+    why="on the CPU and on Apple's GPU, each rank would train alone; and local steps are averaged after an epoch",
 )
 TRANSFORMERS = Patch(
     "transformers.training_args:TrainingArguments.__post_init__",

@@ -81,6 +81,7 @@ def test_divided_job_survives_resume_and_kills(job: str, runner: Runner, oracle:
     ("job", "line", "starts_again"),
     [
         slow("accelerate loss=contrastive", "6 becomes 12, 9 steps per epoch become 5; .*compares samples", True),
+        long("lightning loss=contrastive epochs=1", "6 becomes 12, 9 steps become 5; .*compares samples", True),
         long("trainer loss=sum epochs=1", "6 becomes 12, 9 steps become 5; .*not be a mean", True),
         long("fabric loss=fixed_size", "6 becomes 12, 8 steps per epoch become 4; .*RuntimeError", True),
         long("lightning loss=batch_norm batch=5 accumulate=1", "5 becomes 10, .*batch norm", False),
@@ -96,7 +97,7 @@ def test_undividable_job_trains_as_without_auto(job: str, line: str, starts_agai
     outcome = read_outcome(runner.cwd)
     plain = start_paceline(runner, f"{SCRIPT} {job}").end()
     assert re.search(f"note: batch {line.partition(',')[0]}[^;\n]*\n", plain.err), plain.err
-    assert_close(outcome.ranks, read_outcome(runner.cwd).ranks)
+    assert_close(outcome.ranks[0]["parameters"], read_outcome(runner.cwd).ranks[0]["parameters"])
 
 
 @pytest.mark.parametrize(
@@ -126,6 +127,13 @@ def test_script_for_several_ranks_keeps_its_job(
     assert_finished(ended)
     assert "becomes" not in ended.err
     assert_close(read_outcome(runner.cwd), oracle(script))
+
+
+@pytest.mark.long
+def test_one_local_step_of_sgd_on_slices_equals_step_of_python(runner: Runner, oracle: Oracle) -> None:
+    job = "accelerate batch=5 loss=tokens accumulate=2"
+    ended = start_paceline(runner, f"{SCRIPT} {job}", "--split-batches", "--pace=local:1").end()
+    assert_trained_as_python(ended, oracle, job)
 
 
 @pytest.mark.long
