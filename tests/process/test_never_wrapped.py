@@ -39,7 +39,7 @@ def test_plain_script_runs_on_one_worker_with_checkpoints(runner: Runner) -> Non
 
 @pytest.mark.long
 def test_check_tries_plain_script_on_one_worker(runner: Runner) -> None:
-    runner.write("train.py", PLAIN + "train()")
+    runner.write("train.py", PLAIN + "        optimizer.zero_grad()\ntrain()")
     ended = runner.paceline("check", "train.py")
     assert (ended.code, "with 1 worker" in ended.out + ended.err) == (0, True), ended.out + ended.err
 

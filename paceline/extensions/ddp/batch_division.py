@@ -25,11 +25,11 @@ from paceline.core.process.user_traceback import list_user_globals
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.errors import ConfigError, PacelineError, UndividedBatchError, format_warning
 from paceline.extensions.ddp.divided_samplers import (
-    DealtBatches,
     DividedSampler,
+    RoundRobinBatches,
     SlicedBatches,
     find_divided_sampler,
-    find_loader_obstacle,
+    find_unsupported_sampling,
 )
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.loss_graph import UNKNOWN_LOSS, SampleMixingCheck, find_means
@@ -54,7 +54,7 @@ class ScriptJob:
     num_accumulated: int = 1
     num_epochs: float | None = None
     models: Sequence[nn.Module] = ()
-    may_deal: bool = False  # True if the library's number of accumulated batches may be changed
+    may_take_turns: bool = False  # True if the library's number of accumulated batches may be changed
     is_evenly_only: bool = False  # True if the script may gather its results, which needs equal slices
 
 
@@ -81,7 +81,7 @@ class BatchDivision:
         self._has_searched_source = False
         self._is_sized_by_script = False
         self.has_several_gpus = False  # True if the library would give each GPU a whole batch, also under ``python``
-        self._notes_by_dataset = dict[int, tuple[Callable[[str], str], str]]()  # its first line, and its obstacle
+        self._notes_by_dataset = dict[int, tuple[Callable[[str], str], str]]()  # its first line, and why it is whole
         self._split = BatchSplit.UNDECIDED
         self._sampler: DividedSampler | None = None
         self._check: SampleMixingCheck | None = None
@@ -122,23 +122,24 @@ class BatchDivision:
     # --- loaders ---
 
     def divide(
-        self, loader: DataLoader[Any], batch_sampler: Any, script: ScriptJob, obstacle: str = ""
+        self, loader: DataLoader[Any], batch_sampler: Any, script: ScriptJob, reason: str = ""
     ) -> DividedSampler | None:
         """Returns the sampler to use in place of ``batch_sampler``, which has the batches of a single process. Returns
-        None to leave the loader to its library. ``obstacle``: the adapter's own reason for that."""
-        rank, num_ranks = self._runtime.rank, self._job.workers
+        None to leave the loader to its library. ``reason``: the adapter's own reason for that."""
+        rank = self._runtime.rank
+        num_ranks = self._job.workers
         sampler: DividedSampler | None = None
-        if self.may_divide() and not (obstacle := obstacle or find_loader_obstacle(loader, batch_sampler)):
-            obstacle = self._find_obstacle_to_slices(batch_sampler.batch_size, script)
-            is_better = script.num_accumulated % num_ranks == 0 or obstacle
-            if script.may_deal and script.num_accumulated >= num_ranks and is_better:
-                sampler = DealtBatches(batch_sampler, rank, num_ranks, script.num_accumulated)
-            elif not obstacle:
+        if self.may_divide() and not (reason := reason or find_unsupported_sampling(loader, batch_sampler)):
+            reason = self._find_reason_against_slices(batch_sampler.batch_size, script)
+            is_better = script.num_accumulated % num_ranks == 0 or reason
+            if script.may_take_turns and script.num_accumulated >= num_ranks and is_better:
+                sampler = RoundRobinBatches(batch_sampler, rank, num_ranks, script.num_accumulated)
+            elif not reason:
                 sampler = SlicedBatches(batch_sampler, rank, num_ranks)
-        self._notes_by_dataset[id(loader.dataset)] = _describe(loader, batch_sampler, script, num_ranks), obstacle
+        self._notes_by_dataset[id(loader.dataset)] = _describe(loader, batch_sampler, script, num_ranks), reason
         return sampler
 
-    def _find_obstacle_to_slices(self, batch_size: int, script: ScriptJob) -> str:
+    def _find_reason_against_slices(self, batch_size: int, script: ScriptJob) -> str:
         num_ranks = self._job.workers
         is_forced = self._job.split_batches
         layers = (layer for model in script.models for layer in model.modules())
@@ -180,21 +181,21 @@ class BatchDivision:
     def _decide(self, loss: Tensor | None, models: Sequence[nn.Module]) -> None:
         dataset = getattr(self._loaders.latest_loader, "dataset", None)
         notes = self._notes_by_dataset
-        describe, obstacle = notes.get(id(dataset)) or next(iter(notes.values()), (None, ""))
+        describe, reason = notes.get(id(dataset)) or next(iter(notes.values()), (None, ""))
         if self._sampler is not None:
             self._agree_on_trial(*self._check_loss(loss, models))
             self._split = BatchSplit.DIVIDED
-            parts = "accumulated batches" if isinstance(self._sampler, DealtBatches) else "samples"
+            parts = "accumulated batches" if isinstance(self._sampler, RoundRobinBatches) else "samples"
             note = f"note: the workers divide the {parts} of each step, so the script keeps its steps and schedule"
         elif self._job.split_batches and self._is_possible:
-            why = obstacle or "its training loader is not prepared by the Trainer, Lightning or Accelerate"
+            why = reason or "its training loader is not prepared by the Trainer, Lightning or Accelerate"
             raise ConfigError("--split-batches cannot divide this script's batches", why=why, fix="leave it out")
         elif describe is None or self._is_sized_by_script or not self._is_possible:
             self._split = BatchSplit.SIZED_BY_SCRIPT
             note = self._reason and f"note: each worker takes whole batches at the script's rate, since {self._reason}"
         else:
             self._split = BatchSplit.PER_WORKER
-            note = describe((self._reason or obstacle) * self._job.chooses_batch_split)
+            note = describe((self._reason or reason) * self._job.chooses_batch_split)
         self._is_wanted &= self.is_divided
         is_run_divided = self._runtime.propose_batch_split(self._split) is BatchSplit.DIVIDED
         if self._is_possible and is_run_divided != self.is_divided:
@@ -218,28 +219,28 @@ class BatchDivision:
                 return UNKNOWN_LOSS * (not self.is_token_sum), False
             if self.is_token_sum and any(mean.is_divided_later for mean in means):
                 return "", False
-            obstacle = self._find_obstacle_to_slices(self._sampler.batch_size, ScriptJob(models=models))
-            if not (obstacle or self._log.has_steps_to_replay):
+            reason = self._find_reason_against_slices(self._sampler.batch_size, ScriptJob(models=models))
+            if not (reason or self._log.has_steps_to_replay):
                 with self.pause_averaging():
-                    obstacle = check.find_obstacle(loss, means)
-            return obstacle, any(mean.count != len(self._sampler.rows) for mean in means)
+                    reason = check.find_mixing(loss, means)
+            return reason, any(mean.count != len(self._sampler.rows) for mean in means)
         finally:
             check.close()
 
-    def _agree_on_trial(self, obstacle: str, counts_values: bool) -> None:
-        """Raises UndividedBatchError on all ranks if any rank has an obstacle."""
+    def _agree_on_trial(self, reason: str, counts_values: bool) -> None:
+        """Raises UndividedBatchError on all ranks if any rank has a reason."""
 
         def combine(parts: list[bytes]) -> bytes:
             return msgspec.msgpack.encode([*map(max, zip(*map(msgspec.msgpack.decode, parts), strict=True))])
 
-        verdict = self._log.collective(_VERDICT_CALL, msgspec.msgpack.encode((obstacle, counts_values)), combine)
-        obstacle, self._counts_values = msgspec.msgpack.decode(verdict, type=tuple[str, bool])
-        if obstacle and not self._job.split_batches:
-            self._log.store_value(_FAILED_TRIAL_VALUE, _POSITION, obstacle.encode())
+        verdict = self._log.collective(_VERDICT_CALL, msgspec.msgpack.encode((reason, counts_values)), combine)
+        reason, self._counts_values = msgspec.msgpack.decode(verdict, type=tuple[str, bool])
+        if reason and not self._job.split_batches:
+            self._log.store_value(_FAILED_TRIAL_VALUE, _POSITION, reason.encode())
             self._log.forget_calls()
-            raise UndividedBatchError(f"the batches cannot be divided, since {obstacle}")
-        if obstacle and self._runtime.rank == 0 and not self._log.has_steps_to_replay:
-            what = f"--split-batches may change the gradient, since {obstacle}"
+            raise UndividedBatchError(f"the batches cannot be divided, since {reason}")
+        if reason and self._runtime.rank == 0 and not self._log.has_steps_to_replay:
+            what = f"--split-batches may change the gradient, since {reason}"
             self._runtime.show_notice(
                 format_warning(what, fix="use --auto, which divides batches only if that is exact")
             )

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, SequentialSampler
 
 from paceline.core.patches import patch_list
 from paceline.extensions.ddp.batch_division import BatchDivision, ScriptJob
-from paceline.extensions.ddp.divided_samplers import DealtBatches, DividedSampler, find_divided_sampler
+from paceline.extensions.ddp.divided_samplers import DividedSampler, RoundRobinBatches, find_divided_sampler
 
 _PATCH = patch_list.DIVIDED_BATCHES
 _KNOWN_TRAINERS = ("transformers.", "trl.trainer.sft_trainer", "sentence_transformers.")
@@ -31,7 +31,7 @@ class LibraryDivider:
         self._num_accumulated = 1
         self._trainer_sampler: DividedSampler | None = None
         self._changed_arguments = ExitStack()
-        self._lightning_samplers = weakref.WeakKeyDictionary[Any, DealtBatches]()  # by trainer
+        self._lightning_samplers = weakref.WeakKeyDictionary[Any, RoundRobinBatches]()  # by trainer
 
     def _note_device(self, device: torch.device) -> None:
         self._division.has_several_gpus = device.type != "cpu" and torch.accelerator.device_count() > 1
@@ -57,9 +57,9 @@ class LibraryDivider:
         if self._has_trainer:
             return original(loader, *args, **options)
         script = _describe_own_loop(loader, self._num_accumulated, self._prepared_models)
-        obstacle = "Accelerate dispatches them" * bool(options.get("dispatch_batches"))
-        obstacle = obstacle or "the loader is stateful" * bool(options.get("use_stateful_dataloader"))
-        if (sampler := self._division.divide(loader, loader.batch_sampler, script, obstacle)) is None:
+        reason = "Accelerate dispatches them" * bool(options.get("dispatch_batches"))
+        reason = reason or "the loader is stateful" * bool(options.get("use_stateful_dataloader"))
+        if (sampler := self._division.divide(loader, loader.batch_sampler, script, reason)) is None:
             return original(loader, *args, **options)
         prepared = original(loader, *args, **options | {"num_processes": 1, "process_index": 0, "split_batches": False})
         vars(prepared.base_dataloader)["batch_sampler"] = sampler
@@ -92,18 +92,18 @@ class LibraryDivider:
             return original(trainer, args, loader, *rest)
         batch_sampler = getattr(inner.batch_sampler, "batch_sampler", inner.batch_sampler)
         num_epochs = args.num_train_epochs * (args.max_steps <= 0)
-        script = ScriptJob(args.gradient_accumulation_steps, num_epochs, [trainer.model], may_deal=True)
+        script = ScriptJob(args.gradient_accumulation_steps, num_epochs, [trainer.model], may_take_turns=True)
         is_known = inner is not loader and _is_from_library(trainer, "training_step", "get_batch_samples")
-        obstacle = f"{type(trainer).__name__} has its own training step" * (not is_known)
-        obstacle = obstacle or "Accelerate dispatches them" * bool(trainer.accelerator.dispatch_batches)
-        obstacle = obstacle or "transformers is older than 5" * sys.modules["transformers"].__version__.startswith("4.")
-        sampler = self._division.divide(inner, batch_sampler, script, obstacle)
+        reason = f"{type(trainer).__name__} has its own training step" * (not is_known)
+        reason = reason or "Accelerate dispatches them" * bool(trainer.accelerator.dispatch_batches)
+        reason = reason or "transformers is older than 5" * sys.modules["transformers"].__version__.startswith("4.")
+        sampler = self._division.divide(inner, batch_sampler, script, reason)
         self._trainer_sampler = sampler
         if sampler is not None:
             vars(inner)["batch_sampler"] = sampler
             # With this option, the Trainer multiplies every loss by the number of ranks, even one that ignores tokens.
             self._change_argument(args, "average_tokens_across_devices", False)
-        if isinstance(sampler, DealtBatches):
+        if isinstance(sampler, RoundRobinBatches):
             self._change_argument(args, "gradient_accumulation_steps", sampler.num_turns)
         return original(trainer, args, loader, *rest)
 
@@ -130,7 +130,7 @@ class LibraryDivider:
         share = sampler.share_of_last_batch(is_last_step=trainer.accelerator.gradient_state.end_of_dataloader)
         repeated = (1 - share) * float(trainer._get_num_items_in_batch(batches[-1:], count.device))
         (total,) = self._division.sum_over_ranks([float(count) - repeated])
-        total /= 1 if isinstance(sampler, DealtBatches) else sampler.num_processes
+        total /= 1 if isinstance(sampler, RoundRobinBatches) else sampler.num_processes
         return batches, torch.tensor(total, device=count.device)
 
     def _weight_training_step(
@@ -140,7 +140,7 @@ class LibraryDivider:
             return original(trainer, model, inputs, num_items_in_batch)
         state = trainer.accelerator.gradient_state
         weight = sampler.share_of_last_batch(is_last_step=state.end_of_dataloader) if state.sync_gradients else 1.0
-        if isinstance(sampler, DealtBatches):
+        if isinstance(sampler, RoundRobinBatches):
             weight *= sampler.num_processes
             trainer.current_gradient_accumulation_steps = sampler.count_script_batches(
                 is_last_step=state.end_of_dataloader
@@ -173,7 +173,7 @@ class LibraryDivider:
             if (previous := self._lightning_samplers.pop(trainer, None)) is not None:
                 trainer.accumulate_grad_batches = previous.num_accumulated
             sampler = self._division.divide(loader, loader.batch_sampler, _describe_lightning(trainer, loader))
-            if isinstance(sampler, DealtBatches):
+            if isinstance(sampler, RoundRobinBatches):
                 self._lightning_samplers[trainer] = sampler
                 trainer.accumulate_grad_batches = sampler.num_turns
             if sampler is not None:
@@ -219,7 +219,7 @@ def _describe_own_loop(loader: DataLoader[Any], num_accumulated: int, models: li
 
 
 def _describe_lightning(trainer: Any, loader: DataLoader[Any]) -> ScriptJob:
-    """Batches are dealt only if no setting counts them, and the loader is the only one."""
+    """The ranks take turns only if no setting counts them, and the loader is the only one."""
     limits = (trainer.limit_train_batches, trainer.val_check_interval)
     is_whole_epoch = all(isinstance(limit, float) and limit == 1 for limit in limits)
     is_only_loader = not isinstance(trainer.fit_loop._data_source.instance, list | tuple | dict)
@@ -228,7 +228,7 @@ def _describe_lightning(trainer: Any, loader: DataLoader[Any]) -> ScriptJob:
         trainer.accumulate_grad_batches,
         num_epochs if is_whole_epoch else 0,
         [trainer.lightning_module],
-        may_deal=is_whole_epoch and is_only_loader,
+        may_take_turns=is_whole_epoch and is_only_loader,
     )
 
 

@@ -55,8 +55,8 @@ class SlicedBatches(DividedSampler):
 
     @property
     def rows(self) -> range:
-        rank, num_ranks = self.process_index, self.num_processes
-        return range(self.batch_size * rank // num_ranks, self.batch_size * (rank + 1) // num_ranks)
+        start = self.batch_size * self.process_index
+        return range(start // self.num_processes, (start + self.batch_size) // self.num_processes)
 
     def __iter__(self) -> Iterator[list[Any]]:
         rows = self.rows
@@ -67,8 +67,8 @@ class SlicedBatches(DividedSampler):
         return 1 / self.num_processes if is_short else 1.0
 
 
-class DealtBatches(DividedSampler):
-    """Deals the ``num_accumulated`` batches of each step to the ranks in turn. All ranks need equally many, so one that
+class RoundRobinBatches(DividedSampler):
+    """Gives the ``num_accumulated`` batches of each step to the ranks in turn. All ranks need equally many, so one that
     gets none in the last turn repeats another rank's batch, which must not count."""
 
     split_batches = False
@@ -97,7 +97,7 @@ class DealtBatches(DividedSampler):
         return float(self.process_index <= last_rank)
 
 
-def find_loader_obstacle(loader: DataLoader[Any], batch_sampler: Any) -> str:
+def find_unsupported_sampling(loader: DataLoader[Any], batch_sampler: Any) -> str:
     """Returns why the ranks cannot divide this loader's batches, or ""."""
     if isinstance(loader.dataset, IterableDataset):
         return "the data set is a stream"

@@ -95,7 +95,7 @@ class SampleMixingCheck:
         is_first = tensor.dim() > 0 and len(tensor) % self._num_samples == 0
         return [0] * is_first + [1] * (tensor.dim() > 2 and tensor.shape[1] == self._num_samples)
 
-    def find_obstacle(self, loss: Tensor, means: Sequence[Mean]) -> str:
+    def find_mixing(self, loss: Tensor, means: Sequence[Mean]) -> str:
         """Returns why slices of a batch may give another gradient than the whole, or "". Its backward passes
         change no ``p.grad``."""
         if len(means) > _MAX_MEANS:

@@ -120,7 +120,7 @@ def test_split_batches_keeps_the_steps_when_resumes_change_the_mode(paces: tuple
     [("ddp_loop.py", ()), ("trl_sft.py", ()), ("trainer.py", ("--nproc-per-node", "2"))],
     ids=["DDP", "reads WORLD_SIZE", "torchrun's flag"],
 )
-def test_script_for_several_ranks_keeps_its_job(
+def test_script_for_several_ranks_keeps_job_of_torchrun(
     script: str, options: tuple[str, ...], runner: Runner, oracle: Oracle
 ) -> None:
     ended = start_paceline(runner, script, "--auto", *options).end()

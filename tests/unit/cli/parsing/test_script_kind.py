@@ -115,7 +115,7 @@ def test_open_gives_unchanged_script_a_worker_for_each_machine(flags: dict[str, 
 
 
 @pytest.mark.parametrize(("flag", "kind"), [("--workers", "trainer"), ("--nproc_per_node", "ddp")])
-def test_auto_keeps_job_of_launcher_whose_flag_counts_the_workers(flag: str, kind: str) -> None:
+def test_auto_with_flag_of_torchrun_keeps_job_of_torchrun(flag: str, kind: str) -> None:
     write("train.py", "from transformers import Trainer")
     _, arguments, flags = parse_command_line(["run", "--auto", flag, "2", "train.py"])
     assert resolve_new_run(arguments, flags, accepts_auto=True)[0].values["script_kind"] == kind

@@ -9,12 +9,17 @@ from typing import Any
 import pytest
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SequentialSampler
 
-from paceline.extensions.ddp.divided_samplers import DealtBatches, DividedSampler, SlicedBatches, find_loader_obstacle
+from paceline.extensions.ddp.divided_samplers import (
+    DividedSampler,
+    RoundRobinBatches,
+    SlicedBatches,
+    find_unsupported_sampling,
+)
 
 
-@pytest.mark.parametrize("is_dealt", [False, True], ids=["sliced", "dealt"])
+@pytest.mark.parametrize("is_round_robin", [False, True], ids=["sliced", "round robin"])
 @pytest.mark.parametrize("drop_last", [False, True])
-def test_each_sample_counts_once_in_its_step(is_dealt: bool, drop_last: bool) -> None:
+def test_each_sample_counts_once_in_the_same_step(is_round_robin: bool, drop_last: bool) -> None:
     for size, num_ranks, num_accumulated in product(range(5, 48), (2, 3), (3, 4)):
         batches = BatchSampler(SequentialSampler(range(size)), 5, drop_last)
         whole = list(batches)
@@ -22,8 +27,8 @@ def test_each_sample_counts_once_in_its_step(is_dealt: bool, drop_last: bool) ->
         weights = [Counter[int]() for _ in steps]
         for rank in range(num_ranks):
             sampler: DividedSampler = SlicedBatches(batches, rank, num_ranks)
-            if is_dealt:
-                sampler = DealtBatches(batches, rank, num_ranks, num_accumulated)
+            if is_round_robin:
+                sampler = RoundRobinBatches(batches, rank, num_ranks, num_accumulated)
             own = list(sampler)
             assert len(own) == len(sampler)
             per_step = getattr(sampler, "num_turns", num_accumulated)
@@ -35,8 +40,8 @@ def test_each_sample_counts_once_in_its_step(is_dealt: bool, drop_last: bool) ->
         assert weights == [pytest.approx({sample: 1 for batch in step for sample in batch}) for step in steps]
 
 
-def test_sampler_that_knows_its_rank_is_not_divided() -> None:
+def test_sampler_with_a_rank_is_not_divided() -> None:
     data: Any = range(8)
     loaders = DataLoader(data, 4, shuffle=True), DataLoader(data, 4, sampler=DistributedSampler(data, 2, 0))
-    obstacles = [find_loader_obstacle(loader, loader.batch_sampler) for loader in loaders]
-    assert obstacles == ["", "the loader uses DistributedSampler"]
+    reasons = [find_unsupported_sampling(loader, loader.batch_sampler) for loader in loaders]
+    assert reasons == ["", "the loader uses DistributedSampler"]

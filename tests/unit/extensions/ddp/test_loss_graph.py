@@ -67,21 +67,21 @@ def make_job() -> tuple[nn.Module, Tensor, Tensor]:
     return Encoder().double(), torch.randn(9, LENGTH, 4, dtype=torch.float64), labels
 
 
-def find_obstacle(compute: Loss) -> str:
+def find_mixing(compute: Loss) -> str:
     model, x, y = make_job()
     check = SampleMixingCheck([model], 4)
     loss = compute(model, x[:4], y[:4])
     means = find_means(loss.grad_fn)
-    obstacle = UNKNOWN_LOSS if means is None else check.find_obstacle(loss, means)
+    reason = UNKNOWN_LOSS if means is None else check.find_mixing(loss, means)
     check.close()
     assert all(parameter.grad is None for parameter in model.parameters())
     loss.backward()  # type: ignore[no-untyped-call]
-    return obstacle
+    return reason
 
 
 @pytest.mark.parametrize("name", DIVISIBLE)
 def test_weighted_slices_give_gradient_of_accepted_loss(name: str) -> None:
-    assert not find_obstacle(DIVISIBLE[name])
+    assert not find_mixing(DIVISIBLE[name])
     model, x, y = make_job()
     expected = torch.autograd.grad(DIVISIBLE[name](model, x, y), [*model.parameters()])
     losses = [DIVISIBLE[name](model, x[rows], y[rows]) for rows in (slice(4), slice(4, 9))]
@@ -94,4 +94,4 @@ def test_weighted_slices_give_gradient_of_accepted_loss(name: str) -> None:
 
 @pytest.mark.parametrize("name", INDIVISIBLE)
 def test_loss_that_is_no_mean_over_independent_samples_is_rejected(name: str) -> None:
-    assert find_obstacle(INDIVISIBLE[name])
+    assert find_mixing(INDIVISIBLE[name])
