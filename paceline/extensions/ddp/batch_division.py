@@ -76,7 +76,8 @@ class BatchDivision:
             is_requested = log.find_value(_TRIAL_VALUE, _POSITION) is not None
         elif is_requested:
             log.store_value(_TRIAL_VALUE, _POSITION, b"")
-        self._is_wanted = is_requested and self._is_possible and failure is None
+        self._is_requested = is_requested and self._is_possible
+        self._is_wanted = self._is_requested and failure is None
         self._reason = (failure or b"").decode()
         self._has_searched_source = False
         self._is_sized_by_script = False
@@ -98,6 +99,11 @@ class BatchDivision:
     @property
     def is_divided(self) -> bool:
         return self._split is BatchSplit.DIVIDED
+
+    @property
+    def follows_one_process(self) -> bool:
+        """True if the run stays as close to ``python SCRIPT`` as it can, with divided batches or without."""
+        return self._is_requested and not self._is_sized_by_script
 
     def leave_to_script(self) -> None:
         """Notes that the script is written for this number of ranks."""

@@ -30,6 +30,7 @@ class LibraryDivider:
         self._prepared_models = list[torch.nn.Module]()
         self._num_accumulated = 1
         self._trainer_sampler: DividedSampler | None = None
+        self._drops_last_by_id = dict[int, bool]()  # what the script has given to its TrainingArguments
         self._changed_arguments = ExitStack()
         self._lightning_samplers = weakref.WeakKeyDictionary[Any, RoundRobinBatches]()  # by trainer
 
@@ -97,19 +98,25 @@ class LibraryDivider:
         reason = f"{type(trainer).__name__} has its own training step" * (not is_known)
         reason = reason or "Accelerate dispatches them" * bool(trainer.accelerator.dispatch_batches)
         reason = reason or "transformers is older than 5" * sys.modules["transformers"].__version__.startswith("4.")
+        drops_last = getattr(batch_sampler, "drop_last", False)
+        if drops_last and args.dataloader_drop_last:  # sentence-transformers sets it on several ranks
+            batch_sampler.drop_last = self._drops_last_by_id.get(id(args), True)
         sampler = self._division.divide(inner, batch_sampler, script, reason)
         self._trainer_sampler = sampler
         if sampler is not None:
             vars(inner)["batch_sampler"] = sampler
+        elif drops_last:
+            batch_sampler.drop_last = True
+        if self._division.follows_one_process:
             # With this option, the Trainer multiplies every loss by the number of ranks, even one that ignores tokens.
-            self._change_argument(args, "average_tokens_across_devices", False)
+            args.average_tokens_across_devices = False
         if isinstance(sampler, RoundRobinBatches):
-            self._change_argument(args, "gradient_accumulation_steps", sampler.num_turns)
+            self._changed_arguments.callback(setattr, args, "gradient_accumulation_steps", sampler.num_accumulated)
+            args.gradient_accumulation_steps = sampler.num_turns
         return original(trainer, args, loader, *rest)
 
-    def _change_argument(self, args: Any, name: str, value: object) -> None:
-        self._changed_arguments.callback(setattr, args, name, getattr(args, name))
-        setattr(args, name, value)
+    def note_trainer_arguments(self, args: Any) -> None:
+        self._drops_last_by_id[id(args)] = args.dataloader_drop_last
 
     def restore_trainer_arguments(self) -> None:
         self._changed_arguments.close()

@@ -85,15 +85,19 @@ class SampleMixingCheck:
     def _note_outputs(self, layer: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
         if torch.compiler.is_compiling():
             return
-        if isinstance(layer, nn.Embedding) and inputs and _is_row_numbers(inputs[0]):  # positions, which samples share
+        if isinstance(layer, nn.Embedding) and not (inputs and self._has_row_per_sample(inputs[0])):
             return
         outputs = (leaf for leaf in iter_leaves(output) if isinstance(leaf, Tensor) and leaf.grad_fn is not None)
         self._edges += [get_gradient_edge(each) for each in outputs if self._sample_dims(each)]
 
+    def _has_row_per_sample(self, indices: Tensor) -> bool:
+        """False for absolute or relative positions, which all samples share."""
+        return indices.shape[:1] == (self._num_samples,) and not _is_row_numbers(indices)
+
     def _sample_dims(self, tensor: Tensor) -> list[int]:
         """Returns the dimensions that may count samples: the first, or the second after that of time."""
         is_first = tensor.dim() > 0 and len(tensor) % self._num_samples == 0
-        return [0] * is_first + [1] * (tensor.dim() > 2 and tensor.shape[1] == self._num_samples)
+        return [0] * is_first + [1] * (tensor.dim() > 2 and len(tensor) > 1 and tensor.shape[1] == self._num_samples)
 
     def find_mixing(self, loss: Tensor, means: Sequence[Mean]) -> str:
         """Returns why slices of a batch may give another gradient than the whole, or "". Its backward passes

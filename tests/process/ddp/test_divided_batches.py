@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.support.ddp.commands import Oracle, assert_finished, assert_refused, start_paceline
+from tests.support.ddp.commands import Oracle, assert_finished, assert_refused, installed_version, start_paceline
 from tests.support.ddp.outcomes import assert_close, assert_equal_parameters_on_all_ranks, read_outcome
 from tests.support.processes import pause_points
 from tests.support.processes.runner import CommandResult, Runner
@@ -44,12 +44,15 @@ def assert_trained_as_python(ended: CommandResult, oracle: Oracle, job: str, fau
         long("trl batch=1 accumulate=4", 3),
         long("trainer batch=5 loss=tokens accumulate=3", 2),
         long("trainer batch=5 loss=contrastive accumulate=4", 2),
+        long("sentence_transformers", 2),
         long("lightning batch=7", 3),
         long("lightning batch=5 loss=batch_norm accumulate=3", 2),
         long("fabric batch=5 loss=tokens", 2),
     ],
 )
 def test_auto_trains_the_job_of_python(job: str, num_ranks: int, runner: Runner, oracle: Oracle) -> None:
+    if job == "sentence_transformers":
+        installed_version("sentence-transformers")
     ended = start_paceline(runner, f"{SCRIPT} {job}", "--auto", num_ranks=num_ranks).end()
     assert_trained_as_python(ended, oracle, job)
     assert "becomes" not in ended.err
@@ -97,7 +100,8 @@ def test_undividable_job_trains_as_without_auto(job: str, line: str, starts_agai
     outcome = read_outcome(runner.cwd)
     plain = start_paceline(runner, f"{SCRIPT} {job}").end()
     assert re.search(f"note: batch {line.partition(',')[0]}[^;\n]*\n", plain.err), plain.err
-    assert_close(outcome.ranks[0]["parameters"], read_outcome(runner.cwd).ranks[0]["parameters"])
+    key = "counters" if job.startswith("trainer") else "parameters"  # without --auto, the Trainer doubles this loss
+    assert_close(outcome.ranks[0][key], read_outcome(runner.cwd).ranks[0][key])
 
 
 @pytest.mark.parametrize(

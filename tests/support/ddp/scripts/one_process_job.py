@@ -72,6 +72,27 @@ def train_with_trl(model, _):
     return [output.global_step, output.training_loss]
 
 
+def train_with_sentence_transformers(model, _):
+    import datasets
+    import sentence_transformers as library
+    import tiny_data
+    from sentence_transformers.sentence_transformer.losses import CosineSimilarityLoss
+
+    texts = tiny_data.sentences(len(ROWS), seed=0)
+    pairs = datasets.Dataset.from_dict({"a": texts, "b": texts[::-1], "score": [len(text) / 40 for text in texts]})
+    args = library.SentenceTransformerTrainingArguments("out", optim="sgd", learning_rate=0.1, num_train_epochs=EPOCHS)
+    trainer = library.SentenceTransformerTrainer(model, args, train_dataset=pairs, loss=CosineSimilarityLoss(model))
+    return trainer.train().global_step
+
+
+def make_sentence_model():
+    import tiny_data
+    from sentence_transformers import SentenceTransformer
+    from sentence_transformers.sentence_transformer.modules import StaticEmbedding
+
+    return SentenceTransformer(modules=[StaticEmbedding(tiny_data.word_tokenizer(), embedding_dim=8)])
+
+
 def make_language_model():
     import tiny_data
     from transformers import LlamaConfig, LlamaForCausalLM
@@ -138,6 +159,6 @@ def train_with_fabric(model, loader):
 
 if LOSS == "fixed_size":
     ROWS = ROWS[: 8 * BATCH]
-trained = make_language_model() if LIBRARY == "trl" else Model()
+trained = {"trl": make_language_model, "sentence_transformers": make_sentence_model}.get(LIBRARY, Model)()
 counters = globals()[f"train_with_{LIBRARY}"](trained, DataLoader(ROWS, BATCH, shuffle=True))
 results.write(trained, counters=counters)

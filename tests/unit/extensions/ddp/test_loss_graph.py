@@ -92,6 +92,15 @@ def test_weighted_slices_give_gradient_of_accepted_loss(name: str) -> None:
     torch.testing.assert_close(torch.autograd.grad(losses, [*model.parameters()]), expected)
 
 
+def test_table_of_relative_positions_does_not_count_as_samples() -> None:
+    model, x, _ = make_job()
+    table = nn.Embedding(2 * LENGTH, 1).double()
+    check = SampleMixingCheck([model, table], 4)
+    bias = table(torch.arange(LENGTH)[:, None] - torch.arange(LENGTH) + LENGTH)[..., 0]
+    loss = model(bias @ x[:4]).square().mean()
+    assert not check.find_mixing(loss, find_means(loss.grad_fn) or [])
+
+
 @pytest.mark.parametrize("name", INDIVISIBLE)
 def test_loss_that_is_no_mean_over_independent_samples_is_rejected(name: str) -> None:
     assert find_mixing(INDIVISIBLE[name])
