@@ -91,7 +91,7 @@ class LibraryDivider:
         inner = getattr(loader, "base_dataloader", loader)
         if not isinstance(inner, DataLoader):
             return original(trainer, args, loader, *rest)
-        batch_sampler = getattr(inner.batch_sampler, "batch_sampler", inner.batch_sampler)
+        batch_sampler: Any = getattr(inner.batch_sampler, "batch_sampler", inner.batch_sampler)
         num_epochs = args.num_train_epochs * (args.max_steps <= 0)
         script = ScriptJob(args.gradient_accumulation_steps, num_epochs, [trainer.model], may_take_turns=True)
         is_known = inner is not loader and _is_from_library(trainer, "training_step", "get_batch_samples")
