@@ -56,6 +56,7 @@ class RunProgress:
         self._max_steps = job.steps
         self._is_ddp_script = job.is_ddp_script
         self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
+        self._may_change_period = "pace" in job.auto_options
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
         self._epoch = int(not job.is_ddp_script)
         self._full_steps_by_epoch = defaultdict[int, float](float)
@@ -156,7 +157,8 @@ class RunProgress:
         # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
         # the number of workers may have changed.
         if self._epoch_samples_before_resume and metric.samples:
-            line_steps = min(steps, self._steps_per_record)  # the metric records of some steps may be lost
+            # The metric records of some steps may be lost.
+            line_steps = steps if self._may_change_period else min(steps, self._steps_per_record)
             done += round(self._epoch_samples_before_resume / metric.samples * line_steps * self._step_weight)
             self._epoch_samples_before_resume = 0
         self._full_steps_by_epoch[self._epoch] = done + steps * self._step_weight

@@ -176,7 +176,9 @@ class AgentStarter:
             return is_overdue
 
         cluster.wait_until(is_settled, launcher)
-        self._available_hosts = [member.id for member in cluster.table.members if member.is_connected]
+        # All would wait for a paused machine's download. It joins while the others train.
+        members = cluster.table.members
+        self._available_hosts = [member.id for member in members if member.is_connected and not member.wait_reason]
         cluster.send(RenumberRanks(tuple(self._available_hosts)))
         cluster.wait_until(lambda: cluster.is_table_current, launcher)
         if cluster.should_stop_training:
