@@ -52,6 +52,7 @@ ROWS = {
 _TARGET_BY_CELL = {("lora", "two-100mbit"): 0.97}
 _FRACTIONS = (0.5, 0.75, 1.0)  # of the samples, for one machine
 _NUM_TUNING_SEEDS = 3
+_PAUSED = " is paused"
 _PR_SET_PDEATHSIG = 1
 # All of MiniLM, with 16 passages of 64 tokens on an EPYC core: its gradient without the embedding table, and its batch.
 _FULL_SIZE_BYTES = 43e6
@@ -72,7 +73,8 @@ class Cell(NamedTuple):
 
     @property
     def meets_target(self) -> bool:
-        return round(self.efficiency, 2) >= self.target
+        """False if ``--auto`` has paused a machine, which makes any efficiency easy to reach."""
+        return round(self.efficiency, 2) >= self.target and not any(_PAUSED in each.output for each in self.outcomes)
 
 
 @dataclass(frozen=True)
@@ -224,8 +226,16 @@ def format_table(cells: Sequence[Cell]) -> str:
 
 
 def _describe_choice(output: str) -> str:
-    """Returns whether the batches were divided, and the last mode and codec."""
-    raise NotImplementedError
+    """Returns what ``--auto`` has printed about the batch size, and its last mode and codec."""
+    first = re.findall(r"auto  --pace (\S+) --codec (\w+)", output)
+    later = re.findall(r"auto  [^:\n]*averages (?:at )?(every(?: \d+)? steps?) with(?:out a)? (\w+)", output)
+    if not first:
+        return ""
+    pace, codec = [*first, *later][-1]
+    batch = re.search(r"batch \d+ becomes \d+", output)
+    mode = "every step" if pace == "sync" else pace
+    parts = [batch[0] if batch else "same batch", mode, "no codec" if codec in ("codec", "none") else codec]
+    return ", ".join(parts + ["a machine paused"] * (_PAUSED in output))
 
 
 if __name__ == "__main__":

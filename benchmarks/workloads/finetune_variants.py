@@ -14,9 +14,9 @@ def mark(name, loss=0.0):
 """
 _MARKS_BY_LINE = {
     "before = held_out_loss()\n": 'mark("before")\n',
-    "        run.log(loss=loss)\n": '        mark("step", loss.item())\n',
+    "        optimizer.step()\n": '        mark("step", loss.item())\n',
     "after = held_out_loss()\n": 'mark("after")\n',
-    "    model.save_pretrained(args.save)\n": '    mark("save")\n',
+    "model.save_pretrained(args.save)\n": 'mark("save")\n',
 }
 _RIVAL = """
 import gc
@@ -89,7 +89,7 @@ RIVALS = tuple(_DISTRIBUTE_BY_RIVAL)
 def make_script(row: str) -> str:
     """The script prints ``mark NAME BYTES LOSS``, with the bytes that its host has sent and received so far."""
     example = Path(ROOT, "examples", "finetune.py").read_text().replace("shuffle=True", "shuffle=False")
-    setup, start, training = example.partition("run = paceline.init()\n")
+    setup, start, training = example.partition("train_loader = DataLoader(")
     if row in RIVALS:
         return setup + _MARK + _RIVAL.format(distribute=_DISTRIBUTE_BY_RIVAL[row])
     for line, mark in _MARKS_BY_LINE.items():

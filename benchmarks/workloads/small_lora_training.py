@@ -34,7 +34,7 @@ def main() -> None:
         report_to=[],
         use_cpu=True,
     )
-    lora = LoraConfig(r=24, lora_alpha=24, task_type="CAUSAL_LM", fan_in_fan_out=True)  # 0.6 MB
+    lora = LoraConfig(r=6, target_modules="all-linear", task_type="CAUSAL_LM", fan_in_fan_out=True)  # 0.6 MB
     trainer = SFTTrainer(str(PREPARED / "gpt2"), settings, train_dataset=dataset, peft_config=lora)
     stretch_layers(trainer.model, trial)
     trainer.train()
