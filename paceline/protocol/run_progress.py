@@ -13,6 +13,7 @@ from statistics import median
 
 from paceline.config import Job
 from paceline.events import Epoch, Metric, is_after_epoch
+from paceline.protocol.hosts.pace_choice import MIN_PERIOD
 
 SPEED_WINDOW_S = 8.0  # the progress line shows the mean speed over this many seconds
 WARM_UP_STEPS = 5  # number of first steps that count as warm-up: they allocate memory and compile code
@@ -56,7 +57,8 @@ class RunProgress:
         self._max_steps = job.steps
         self._is_ddp_script = job.is_ddp_script
         self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
-        self._may_change_period = "pace" in job.auto_options
+        if "pace" in job.auto_options:  # the run may have restarted with local steps
+            self._steps_per_record = max(self._steps_per_record, MIN_PERIOD)
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
         self._epoch = int(not job.is_ddp_script)
         self._full_steps_by_epoch = defaultdict[int, float](float)
@@ -157,8 +159,7 @@ class RunProgress:
         # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
         # the number of workers may have changed.
         if self._epoch_samples_before_resume and metric.samples:
-            # The metric records of some steps may be lost.
-            line_steps = steps if self._may_change_period else min(steps, self._steps_per_record)
+            line_steps = min(steps, self._steps_per_record)  # the metric records of some steps may be lost
             done += round(self._epoch_samples_before_resume / metric.samples * line_steps * self._step_weight)
             self._epoch_samples_before_resume = 0
         self._full_steps_by_epoch[self._epoch] = done + steps * self._step_weight

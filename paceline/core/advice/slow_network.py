@@ -53,7 +53,8 @@ def slow_network_advice(job: Job, network_fraction: float) -> str:
     """Returns ``the network takes 94 % of the time: use --auto``."""
     values = _options_that_send_less(job)
     options = _format_auto_flag(job) if values.get("pace") == "auto" else _format_options(job, values)
-    return f"the network takes {100 * network_fraction:.0f} % of the time: use {options or 'a larger batch_size'}"
+    last_resort = "a faster link" if "pace" in job.auto_options else "a larger batch_size"
+    return f"the network takes {100 * network_fraction:.0f} % of the time: use {options or last_resort}"
 
 
 def scale_lr_note(job: Job) -> str:
@@ -81,7 +82,7 @@ def _format_options(job: Job, options: dict[str, str]) -> str:
 
 
 def _options_that_send_less(job: Job) -> dict[str, str]:
-    if job.batches_per_step or ("pace" in job.auto_options and job.pace.averages_parameters):
+    if job.batches_per_step or "pace" in job.auto_options:
         return {}
     is_chosen_by_auto = job.step_times is not None or bool(job.auto_options)
     if job.pace.averages_parameters and (job.codec != "none" or is_chosen_by_auto):

@@ -57,6 +57,7 @@ LINK_MARGIN = 1.5
 # would add little then waits, which helps at once and leaves the script's batches alone.
 BALANCE_EFFICIENCY = 0.92
 FIRST_BALANCE_EFFICIENCY = 0.83
+DIVIDED_BALANCE_EFFICIENCY = 0.97  # the prediction of a divided step already has its fixed part
 _MESSAGE_S = 0.0005  # what the hosts add to a round trip
 
 
@@ -159,7 +160,7 @@ def choose_other_pace(run: RunMeasurement, limits: TuningLimits, current: Tuning
     staying = _find_best_with_waiting(estimated, limits, current)
     if is_sync:
         progress = _find_best_with_waiting(estimated, other, first)
-        is_better = _are_local_steps_needed(run, limits, staying, progress)
+        is_better = _are_local_steps_needed(run, limits, current, progress)
         saving = 1 - staying / progress
     else:
         progress = _find_best(_with_slower_links(estimated), other, first)[0]
@@ -183,17 +184,20 @@ def with_pace(limits: TuningLimits, pace: Pace) -> TuningLimits:
     return replace(limits, pace=pace, codec=codec)
 
 
-def _are_local_steps_needed(run: RunMeasurement, limits: TuningLimits, at_sync: float, local: float) -> bool:
-    """``at_sync``, ``local``: the best ``predict_progress`` of each. A model whose steps are shorter than a round trip
-    keeps ``sync``, and its other machines wait if they can."""
+def _are_local_steps_needed(run: RunMeasurement, limits: TuningLimits, current: Tuning, local: float) -> bool:
+    """``local``: their best ``predict_progress``. A model whose steps are shorter than a round trip keeps ``sync``, and
+    its other machines wait if they can."""
     if run.gradient is None or (_is_measured(run) and max(each.network for each in run.machines) < MIN_LOST_FRACTION):
         return False
     run = _with_estimates(run)
+    candidates = (each for each in (run, *_without_slowest(run, limits)) if len(each.machines) > 1)
+    at_sync = max(_find_best(each, limits, current)[0] for each in candidates)
     if local < MIN_GAIN_OF_LOCAL_STEPS * at_sync or _predict_step_s(run) < _as_cluster(run, Sync()).round_trip_s:
         return False
-    alone = predict_progress(replace(run, machines=run.machines[:1]), limits, Tuning(0, limits.codec))
-    is_only_remedy = not limits.may_move_back and local >= MIN_GAIN_WITHOUT_SPEEDUP * at_sync
-    return is_only_remedy or local >= MIN_GAIN_OF_LOCAL_STEPS * alone
+    first_alone = replace(run, machines=run.machines[:1])
+    may_wait = limits.may_move_back or first_alone in _without_slowest(run, limits)
+    is_only_remedy = not may_wait and local >= MIN_GAIN_WITHOUT_SPEEDUP * at_sync
+    return is_only_remedy or local >= MIN_GAIN * predict_progress(first_alone, limits, current)
 
 
 def with_whole_batches(machines: Sequence[MachineStatus], *, is_balanced: bool) -> list[MachineStatus]:
@@ -350,7 +354,9 @@ def _predict_step_s(run: RunMeasurement) -> float:
         return max(step_times_s)
     ideal_s = harmonic_mean(step_times_s)
     shortest_s = max(run.step_ranges_s.get(machine.name, (0.0,))[0] for machine in run.machines)
-    efficiency = BALANCE_EFFICIENCY if run.is_balanced or run.is_divided else FIRST_BALANCE_EFFICIENCY
+    efficiency = BALANCE_EFFICIENCY if run.is_balanced else FIRST_BALANCE_EFFICIENCY
+    if run.is_divided:
+        efficiency = DIVIDED_BALANCE_EFFICIENCY
     return min(max(ideal_s / efficiency, shortest_s), max(step_times_s))
 
 

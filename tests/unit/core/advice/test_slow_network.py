@@ -46,6 +46,7 @@ def test_single_outage_is_not_reported(num_steps_before: int) -> None:
         ({"pace": "async", "codec": "bf16"}, "--auto in place of --pace async --codec bf16"),
         ({"split_batches": True}, "--auto"),
         ({"batches_per_step": 2}, "a larger batch_size"),
+        ({"keep_choosing": "pace,codec"}, "a faster link"),
         ({"step_times": "1,1"}, "--codec int4"),
         ({"step_times": "1,1", "codec": "int4"}, "a larger batch_size"),
         ({"step_times": "1,1", "pace": "overlap:4:1"}, "--pace overlap:8:1"),

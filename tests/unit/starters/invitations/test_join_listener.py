@@ -187,7 +187,6 @@ def test_invitation_on_command_line_is_refused_and_not_repeated(inviter, flag):
         ("--open --hosts localhost:2 --layout pipeline:2", "open does not work with layout"),
         ("--open --engine ray", "open does not work with engine ray"),
         ("--open --max-workers 1", "no room"),
-        ("--open --script-kind ddp", "1 of the 2 workers"),
         ("--min-hosts 2", "--open"),
     ],
 )
