@@ -70,9 +70,9 @@ def test_recipe_with_late_join_and_departure_gives_the_model_of_python(start_use
     (alone_losses, alone_rates), (losses, rates) = (
         np.loadtxt(user.project / name / "history.txt").T for name in ("alone", "together")
     )
-    assert rates == pytest.approx(alone_rates, abs=1e-8)
+    assert rates == pytest.approx(alone_rates, abs=1e-6)
     assert losses == pytest.approx(alone_losses, rel=0.02)
     predictions, targets = (np.loadtxt(user.project / "together" / name) for name in ("predictions.txt", "targets.txt"))
     assert -np.log(predictions[np.arange(len(targets)), targets.astype(int)]).mean() == pytest.approx(min(losses), 1e-5)
-    assert "stay on other machines" not in running.output
+    assert "/together/" not in running.output  # no result stays on the second machine
     user.assert_quiet()

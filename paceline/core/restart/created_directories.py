@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import os
 import tempfile
 import time
@@ -27,33 +28,37 @@ class CreatedDirectories:
 
     def __init__(self, directory: Path) -> None:
         self._list_file_path = os.path.abspath(directory / DIRECTORY_LIST_FILE)
-        self.start_s = time.time() - _START_SLACK_S  # a newer directory is another worker's
+        # Without the list, a directory that has changed since this time counts as another worker's.
+        self.start_s = math.inf if directory.is_dir() else time.time() - _START_SLACK_S
         self._tried_directories = set[str]()
-        self.created_before_restart = set[str]()
-        with suppress(OSError):
-            self.created_before_restart = set(
-                map(os.fsdecode, Path(self._list_file_path).read_bytes().split(b"\0")[:-1])
-            )
+        self.created_before_restart = self._read_list()
         patch_list.RECORDED_DIRECTORIES.wrap("mkdir", self._mkdir_and_record)
 
     def _mkdir_and_record(
         self, mkdir: Callable[..., None], path: Any, mode: int = 0o777, *, dir_fd: int | None = None
     ) -> None:
+        if dir_fd is not None or not is_called_by_script():
+            mkdir(path, mode, dir_fd=dir_fd)
+            return
+        directory = os.path.realpath(os.fsdecode(path))
+        if os.path.isdir(os.path.dirname(directory)) and not os.path.lexists(directory):
+            self._record_directory(directory)  # first, so that a worker that finds the directory also finds the record
         try:
             mkdir(path, mode, dir_fd=dir_fd)
         except FileExistsError:
-            if dir_fd is None and self._is_made_by_other_worker(os.path.realpath(os.fsdecode(path))):
-                return
-            raise
-        if dir_fd is None and is_called_by_script():
-            self._record_directory(os.path.realpath(os.fsdecode(path)))
+            if directory in self._tried_directories or not self._is_made_by_other_worker(directory):
+                raise
+        self._tried_directories.add(directory)
 
     def _is_made_by_other_worker(self, directory: str) -> bool:
-        """True at most once for each directory."""
-        is_first_try = directory not in self._tried_directories
-        self._tried_directories.add(directory)
-        is_new = os.path.isdir(directory) and os.path.getctime(directory) >= self.start_s
-        return is_first_try and is_new and not (is_cache_path(directory) or one_process_script.has_own_results)
+        if is_cache_path(directory) or one_process_script.has_own_results or not os.path.isdir(directory):
+            return False
+        return os.path.getctime(directory) >= self.start_s or directory in self._read_list()
+
+    def _read_list(self) -> set[str]:
+        with suppress(OSError), io.FileIO(self._list_file_path) as file:
+            return set(map(os.fsdecode, file.readall().split(b"\0")[:-1]))
+        return set()
 
     def try_claim_for_this_run(self, directory: str) -> bool:
         """True if an existing directory belongs to this run. If no directories were recorded before the restart (as in
@@ -64,7 +69,6 @@ class CreatedDirectories:
 
     def _record_directory(self, directory: str) -> None:
         if not is_cache_path(directory):
-            self._tried_directories.add(directory)
             # Avoid the patched ``open``, which would track this file as a log. Ignore errors: the run's directory may
             # be on another host.
             with suppress(OSError), io.FileIO(self._list_file_path, "a") as file:

@@ -40,7 +40,7 @@ class UndividedScheduleFinder:
         self._newest_id_before_wrap = schedulers.newest_scheduler_id()
         self._has_counted_steps = _counts_steps(_iter_earlier_length_calls(loader))
         self._undivided_calls: set[LengthCall] | None = None  # None before the first training loop
-        self._newest_id = -1  # at the last decision
+        self._judged = schedulers.SchedulerMap[None]()  # each scheduler counts only at its first loop
         self._is_undivided = False
 
     def find_length(self, found: Sequence[LRScheduler], calls: Collection[LengthCall] | None) -> int | None:
@@ -50,12 +50,12 @@ class UndividedScheduleFinder:
         if self._undivided_calls is None:
             self._undivided_calls = set(calls or ()) if self._is_wrapped_length_undivided else set()
             self._has_counted_steps |= _counts_steps(self._undivided_calls)
-        newest_id = schedulers.newest_scheduler_id()
-        if found and self._length and newest_id > self._newest_id:
-            self._newest_id = newest_id
-            is_after_wrap = newest_id > self._newest_id_before_wrap
+        new = [scheduler for scheduler in found if scheduler not in self._judged]
+        if new and self._length:
+            self._judged.update((scheduler, None) for scheduler in new)
+            is_after_wrap = schedulers.newest_scheduler_id() > self._newest_id_before_wrap
             may_be_by_share = calls is None or (is_after_wrap and _counts_steps({*calls} - self._undivided_calls))
-            self._is_undivided = _is_sized_by(self._length, found, self._has_counted_steps and not may_be_by_share)
+            self._is_undivided = _is_sized_by(self._length, new, self._has_counted_steps and not may_be_by_share)
         return self._length if self._is_undivided else None
 
 
