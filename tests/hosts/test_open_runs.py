@@ -302,7 +302,7 @@ def test_machine_that_would_slow_run_down_reads_why_it_waits(start: Start) -> No
     """A script that drops its last batch may rely on the size of its batches, so they stay equal."""
     machines = start(2, [1])
     machines.write("train.py", UNEQUAL_SCRIPT.replace("shuffle=", "drop_last=").replace("0.02", "0.03"))
-    running = run_open(machines, "--auto")
+    running = run_open(machines, "--pace", "auto")
     machines.await_steps(0)
     joined = join(machines, 1)
     joined.wait_for_output("this machine is paused: it computes a step in")

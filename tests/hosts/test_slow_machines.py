@@ -92,9 +92,8 @@ def test_open_run_adapts_to_machines(start: Start) -> None:
     machines.await_steps(0)
     assert machines.paceline(0, "scale", "--hosts", f"localhost,{SECOND},{THIRD}").end().code == 0
     machines.await_steps(0, 1, 2)
-    machines.hosts[2].slow("1mbit")
-    running.wait_for_output(f"({THIRD} has ")
-    running.wait_for_output("checkpoint of step")
+    machines.hosts[0].slow("2mbit")
+    running.wait_for_output("To begin that way, add --pace overlap")
     machines.wait(lambda: len((shared / "starts").read_text()) == 6, "the restart with local steps")
     machines.await_steps(0, 1, 2, count=24)
     (shared / "slow-1").touch()
@@ -102,7 +101,7 @@ def test_open_run_adapts_to_machines(start: Start) -> None:
     machines.wait(lambda: "computes a step" in machines.saved_table(1).members[1].wait_reason, "the reason")
     machines.await_steps(0, 2, count=24)
     assert sorted((shared / "starts").read_text()) == [*"001122"]
-    machines.hosts[2].slow("1gbit")
+    machines.hosts[0].slow("1gbit")
     (shared / "hurry").touch()
     ended = running.end()
     assert (ended.code, "warning" in ended.out + ended.err) == (0, False), ended.out + ended.err

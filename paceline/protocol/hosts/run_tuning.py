@@ -50,6 +50,7 @@ MAX_PERIOD_OF_OPTIONAL_MACHINE = 32
 MIN_GAIN = 1.1
 MIN_GAIN_OF_LOCAL_STEPS = 1.2  # they change the model, so a close race goes to ``sync``
 MIN_GAIN_WITHOUT_SPEEDUP = 2.0  # of local steps that do not beat the first machine alone, if no machine can wait
+TINY_STEP_S = 0.01
 MIN_VALUE_OF_SYNC = 1 / 15  # as a fraction of the remaining time
 MIN_GAIN_OF_WAITING = 1.05
 LINK_MARGIN = 1.5
@@ -185,14 +186,15 @@ def with_pace(limits: TuningLimits, pace: Pace) -> TuningLimits:
 
 
 def _are_local_steps_needed(run: RunMeasurement, limits: TuningLimits, current: Tuning, local: float) -> bool:
-    """``local``: their best ``predict_progress``. A model whose steps are shorter than a round trip keeps ``sync``, and
-    its other machines wait if they can."""
+    """``local``: their best ``predict_progress``. A model whose steps are tiny, or shorter than a round trip, keeps
+    ``sync``. Its other machines wait if they can."""
     if run.gradient is None or (_is_measured(run) and max(each.network for each in run.machines) < MIN_LOST_FRACTION):
         return False
     run = _with_estimates(run)
     candidates = (each for each in (run, *_without_slowest(run, limits)) if len(each.machines) > 1)
     at_sync = max(_find_best(each, limits, current)[0] for each in candidates)
-    if local < MIN_GAIN_OF_LOCAL_STEPS * at_sync or _predict_step_s(run) < _as_cluster(run, Sync()).round_trip_s:
+    is_tiny = _predict_step_s(run) < max(_as_cluster(run, Sync()).round_trip_s, TINY_STEP_S)
+    if is_tiny or local < MIN_GAIN_OF_LOCAL_STEPS * at_sync:
         return False
     first_alone = replace(run, machines=run.machines[:1])
     may_wait = limits.may_move_back or first_alone in _without_slowest(run, limits)
@@ -325,7 +327,9 @@ def _with_estimates(run: RunMeasurement) -> RunMeasurement:
             return msgspec.structs.replace(guess, send_bytes_per_s=None, receive_bytes_per_s=None)
         return guess if machine.step_s else _scale_link(guess, len(step_times_s))
 
-    return replace(run, machines=[estimate(each) for each in run.machines if step_times_s])
+    # A machine that has yet to train has had no reason to reach the others.
+    has_hub = run.has_hub and len(step_times_s) == len(run.machines)
+    return replace(run, machines=[estimate(each) for each in run.machines if step_times_s], has_hub=has_hub)
 
 
 def with_script_batch_size(machine: MachineStatus, run: RunMeasurement) -> MachineStatus:

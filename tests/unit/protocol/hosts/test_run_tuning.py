@@ -241,6 +241,7 @@ def settle(run: RunMeasurement, limits: TuningLimits = AT_SYNC) -> list[str]:
         pytest.param(divided(95, batch_split=BatchSplit.PER_WORKER), [], id="whole_batches_hide_more"),
         pytest.param(divided(95), ["averages every 4 steps with int4"], id="slow_link"),
         pytest.param(divided(95, (0.75, None)), ["averages every 4 steps with int4"], id="before_first_step"),
+        pytest.param(divided(950, (0.75, 0.75, None), has_hub=True), [], id="third_machine_downloads"),
         pytest.param(divided(95, remaining_s=20), [], id="nearly_over"),
         pytest.param(divided(2), ["without ['b']"], id="hopeless_link"),
         pytest.param(
@@ -264,7 +265,7 @@ def test_run_returns_to_sync_on_recovered_link_if_enough_is_left() -> None:
 
 
 @pytest.mark.parametrize(
-    ("step_s", "may_move_back", "changes"), [(0.75, False, 1), (0.75, True, 0), (0.0003, False, 0)]
+    ("step_s", "may_move_back", "changes"), [(0.75, False, 1), (0.75, True, 0), (0.005, False, 0)]
 )
 def test_fixed_ranks_on_hopeless_link_take_local_steps_as_last_resort(
     step_s: float, may_move_back: bool, changes: int
