@@ -72,6 +72,7 @@ class AgentStarter:
         self._last_sent_progress: TrainingProgress | None = None
         self._tuner = RunTuner(job, lambda launcher: self._ranks.drop_newcomers(launcher))
         self._is_planned_restart = False
+        self._starting_hosts = set[int]()
 
     @property
     def can_restart(self) -> bool:
@@ -92,6 +93,7 @@ class AgentStarter:
             self._renumber_surviving_hosts(self._launcher)
         table = self._cluster.table
         starting_ranks = table.starting_ranks(self._available_hosts)
+        self._starting_hosts = {table.member_by_rank[rank].id for rank in starting_ranks}
         job = self._fit_job_to_hosts(table, starting_ranks)
         self._job = job
         self._saved_job = self._requested_job  # in config.toml, where the launcher writes it at its start
@@ -161,7 +163,6 @@ class AgentStarter:
         cluster = self._cluster
         start_s = time.monotonic()
         loss_wait_s = 0.0 if self._is_planned_restart else _HOST_LOSS_WAIT_S
-        self._is_planned_restart = False
         has_lost_host = False
 
         def is_settled() -> bool:
@@ -177,8 +178,11 @@ class AgentStarter:
 
         cluster.wait_until(is_settled, launcher)
         # All would wait for a paused machine's download. It joins while the others train.
-        members = cluster.table.members
-        self._available_hosts = [member.id for member in members if member.is_connected and not member.wait_reason]
+        members = [member for member in cluster.table.members if member.is_connected and not member.wait_reason]
+        if self._is_planned_restart:  # the script sizes its schedule as before, and later machines join again
+            members = [member for member in members if member.id in self._starting_hosts]
+        self._is_planned_restart = False
+        self._available_hosts = [member.id for member in members]
         cluster.send(RenumberRanks(tuple(self._available_hosts)))
         cluster.wait_until(lambda: cluster.is_table_current, launcher)
         if cluster.should_stop_training:

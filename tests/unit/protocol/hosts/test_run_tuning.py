@@ -291,4 +291,4 @@ def test_machine_with_divided_batches_stays_while_its_share_pays(slow_s: float, 
 
 def test_slower_machine_on_slow_link_gets_local_steps_and_smaller_share() -> None:
     run = divided(95, (0.75, 1.5), step_ranges_s={"a": (0.1, 0.75), "b": (0.2, 1.5)}, remaining_s=200)
-    assert settle(run)[:2] == ["averages every 4 steps with int8", "balance"]
+    assert settle(run)[:2] == ["averages every 4 steps with int4", "balance"]
