@@ -161,7 +161,9 @@ def test_run_takes_local_steps_while_link_is_slow(start: Start, kind: str) -> No
     machines = start(2, LONG_SCRIPTS[kind])
     shared = machines.shared_directory
     machines.hosts[1].slow("1mbit")
-    running = machines.paceline(0, "run", "--hosts", f"localhost,{SECOND}", "--auto", "train.py", f"at:{shared}")
+    no_pause = ["--min-workers", "2"] * (kind == "wrap")  # the last steps are too short for a second machine
+    words = "--hosts", f"localhost,{SECOND}", "--auto", *no_pause
+    running = machines.paceline(0, "run", *words, "train.py", f"at:{shared}")
     running.wait_for_output("To begin that way, add --pace overlap")
     machines.hosts[1].slow("1gbit")
     running.wait_for_output("averages at every step")
