@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -21,8 +20,6 @@ from benchmarks.workloads.byte_models import AttentionBlock, ByteModel, draw_win
 
 PREPARED = Path(__file__).parents[2] / ".cache" / "final_model"
 _RESNET = "timm/resnet18.a1_in1k"
-_NUM_LAYERS = 2  # of the pretrained transformers
-_NUM_MERGES = 768  # of GPT-2's tokenizer
 _IMAGE_SIZE = 24
 _MLP_CONTEXT = 6
 
@@ -65,31 +62,47 @@ def draw_training_rows(name: str, num_steps: int, seed: int) -> Tensor:
     return rows[order[: num_steps * JOBS[name].batch_size]]
 
 
+def _draw_lines(model_name: str, num_samples: int) -> tuple[Tensor, Tensor, Tensor]:
+    """Also returns the ids of the tokens that the rows use. The rows have indices into those, and 0 for padding."""
+    training, held_out = pretrained_models.draw_lines(model_name, num_samples)
+    vocabulary = F.pad(torch.cat([training, held_out])[:, :-1], (1, 0)).unique()
+    for rows in training, held_out:
+        rows[:, :-1] = torch.searchsorted(vocabulary, rows[:, :-1].contiguous())
+    return training, held_out, vocabulary
+
+
+def _cut_embedding(model: Any, vocabulary: Tensor) -> None:
+    table = model.get_input_embeddings().weight.detach()[vocabulary]
+    model.resize_token_embeddings(len(vocabulary)).weight.data.copy_(table)
+
+
+def _quiet_transformers() -> None:
+    from transformers import logging
+
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+
+
 def _prepare_minilm(num_samples: int) -> tuple[Tensor, Tensor]:
-    """Also saves the model, with only those rows of the embedding table that the data use."""
+    """Also saves the model's first two layers."""
     from transformers import AutoModel
 
-    rows = pretrained_models.draw_lines(pretrained_models.MINILM, num_samples)
-    vocabulary = F.pad(torch.cat(rows)[:, :-1], (1, 0)).unique()
-    for each in rows:
-        each[:, :-1] = torch.searchsorted(vocabulary, each[:, :-1].contiguous())
+    training, held_out, vocabulary = _draw_lines(pretrained_models.MINILM, num_samples)
     no_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
-    model = AutoModel.from_pretrained(pretrained_models.MINILM, num_hidden_layers=_NUM_LAYERS, **no_dropout)
-    model.set_input_embeddings(nn.Embedding.from_pretrained(model.get_input_embeddings().weight.detach()[vocabulary]))
-    model.config.vocab_size = len(vocabulary)
+    model = AutoModel.from_pretrained(pretrained_models.MINILM, num_hidden_layers=2, **no_dropout)
+    _cut_embedding(model, vocabulary)
     model.save_pretrained(PREPARED / "minilm")
-    return rows
+    return training, held_out
 
 
 class MiniLmClassifier(nn.Module):
     """Classifies the mean of the tokens, since the first token of a cut model knows little of the others."""
 
     def __init__(self) -> None:
-        from transformers import AutoModel, logging
+        from transformers import AutoModel
 
         super().__init__()
-        logging.set_verbosity_error()  # of the unused pooler
-        logging.disable_progress_bar()
+        _quiet_transformers()
         self.bert = AutoModel.from_pretrained(PREPARED / "minilm", add_pooling_layer=False).train()
         self.head = nn.Linear(self.bert.config.hidden_size, len(pretrained_models.PACKAGES))
 
@@ -100,32 +113,28 @@ class MiniLmClassifier(nn.Module):
 
 
 def _prepare_gpt2(num_samples: int) -> tuple[Tensor, Tensor]:
-    """Also saves the model, and a tokenizer with only the most frequent tokens. The rows have no label."""
-    from huggingface_hub import hf_hub_download
+    """Also saves the model's first and last layer, and a tokenizer that can only pad. The rows have no label."""
     from transformers import AutoModelForCausalLM, GPT2Tokenizer
 
-    name = pretrained_models.DISTILGPT2
-    id_by_token = json.loads(Path(hf_hub_download(name, "vocab.json")).read_bytes())
-    merges = Path(hf_hub_download(name, "merges.txt")).read_text().splitlines()[1 : 1 + _NUM_MERGES]
-    tokens = [*sorted(id_by_token, key=id_by_token.get)[: 256 + _NUM_MERGES], "<|endoftext|>"]
-    vocabulary = {token: index for index, token in enumerate(tokens)}
-    GPT2Tokenizer(vocabulary, [tuple(merge.split()) for merge in merges]).save_pretrained(PREPARED / "gpt2")
-    special_ids = dict.fromkeys(("bos_token_id", "eos_token_id"), len(tokens) - 1)
-    no_dropout = dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0)
-    model = AutoModelForCausalLM.from_pretrained(name, n_layer=_NUM_LAYERS, **no_dropout, **special_ids)
-    table = model.get_input_embeddings().weight.detach()[[id_by_token[token] for token in tokens]]
-    model.resize_token_embeddings(len(tokens)).weight.data.copy_(table)
+    training, held_out, vocabulary = _draw_lines(pretrained_models.DISTILGPT2, num_samples)
+    GPT2Tokenizer({"<|endoftext|>": 0}, []).save_pretrained(PREPARED / "gpt2")
+    zeros = dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0) | {"bos_token_id": 0, "eos_token_id": 0}
+    model = AutoModelForCausalLM.from_pretrained(pretrained_models.DISTILGPT2, **zeros)
+    del model.transformer.h[1:-1]
+    model.config.n_layer = 2
+    _cut_embedding(model, vocabulary)
     model.save_pretrained(PREPARED / "gpt2")
-    training, held_out = pretrained_models.draw_lines(str(PREPARED / "gpt2"), num_samples)
     return training[:, :-1], held_out[:256, :-1]
 
 
 class LanguageModel(nn.Module):
     def __init__(self, adapter: Path) -> None:
-        from peft import AutoPeftModelForCausalLM
+        from peft import PeftModel
+        from transformers import AutoModelForCausalLM
 
         super().__init__()
-        self.model = AutoPeftModelForCausalLM.from_pretrained(adapter)
+        _quiet_transformers()
+        self.model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(PREPARED / "gpt2"), adapter)
 
     def forward(self, rows: Tensor) -> Any:
         return self.model(input_ids=rows, labels=rows.where(rows > 0, -100)).loss
