@@ -22,7 +22,7 @@ NEED_LINUX = (
     "core/launcher/job_control.py",
     "core/launcher/spare_forkserver.py",
     "core/process/run_in_fork.py",
-    "extensions/first_step/first_step_check.py",
+    "extensions/first_step/forked_comparison.py",
     "extensions/first_step/fork_isolation.py",
     "extensions/first_step/forked_script.py",
     "starters/agent/agent_forkserver.py",

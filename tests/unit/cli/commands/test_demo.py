@@ -49,7 +49,7 @@ def run(engine: FakeEngine, *arguments: str, **flags: Any) -> int:
 def test_demo_examples_exist(name: str) -> None:
     path = demo_script_path(name)
     assert path.is_file()
-    assert "paceline.init()" in path.read_text()
+    assert "import paceline" in path.read_text()
 
 
 @pytest.mark.slow
