@@ -264,9 +264,7 @@ def test_run_returns_to_sync_on_recovered_link_if_enough_is_left() -> None:
     assert not any("every step" in change for change in settle(divided(950, remaining_s=60), limits))
 
 
-@pytest.mark.parametrize(
-    ("step_s", "may_move_back", "changes"), [(0.75, False, 1), (0.75, True, 0), (0.005, False, 0)]
-)
+@pytest.mark.parametrize(("step_s", "may_move_back", "changes"), [(0.75, False, 1), (0.75, True, 0), (0.005, False, 0)])
 def test_fixed_ranks_on_hopeless_link_take_local_steps_as_last_resort(
     step_s: float, may_move_back: bool, changes: int
 ) -> None:
