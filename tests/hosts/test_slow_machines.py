@@ -43,10 +43,11 @@ for numbers in loader:
     time.sleep(0 if os.path.isfile(f"{board}/hurry") else 0.75 if os.path.isfile(f"{board}/slow-{machine}") else 0.15)
     optimizer.zero_grad()
     model(torch.randn(2, 400)).square().mean().backward()
+    # A paused worker may be ended within a step that counts.
+    append(f"samples-{machine}", "".join(f"{number}\\n" for number in numbers.tolist()))
     optimizer.step()
     schedule.step()
     append(f"steps-{machine}", f"{time.time()} 0\\n")
-    append(f"samples-{machine}", "".join(f"{number}\\n" for number in numbers.tolist()))
 append(f"result-{machine}", json.dumps([schedule.last_epoch, schedule.total_iters, model.weight.sum().item()]))
 """
 Start = Callable[..., Machines]
