@@ -196,7 +196,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     network: float = 0.0
 
 
-class GradientTraffic(msgspec.Struct, frozen=True):
+class GradientTraffic(msgspec.Struct, frozen=True, array_like=True):
     """What a worker sends in a step of ``sync``. ``dense_bytes``: in float32, without the blocks of zeros.
     ``early_fraction``: the part of the step's backward passes during which buckets are sent."""
 

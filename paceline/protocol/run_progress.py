@@ -13,7 +13,7 @@ from statistics import median
 
 from paceline.config import Job
 from paceline.events import Epoch, Metric, is_after_epoch
-from paceline.protocol.hosts.pace_choice import MIN_PERIOD
+from paceline.paces import MIN_AUTO_PERIOD
 
 SPEED_WINDOW_S = 8.0  # the progress line shows the mean speed over this many seconds
 WARM_UP_STEPS = 5  # number of first steps that count as warm-up: they allocate memory and compile code
@@ -58,7 +58,7 @@ class RunProgress:
         self._is_ddp_script = job.is_ddp_script
         self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
         if "pace" in job.auto_options:  # the run may have restarted with local steps
-            self._steps_per_record = max(self._steps_per_record, MIN_PERIOD)
+            self._steps_per_record = max(self._steps_per_record, MIN_AUTO_PERIOD)
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
         self._epoch = int(not job.is_ddp_script)
         self._full_steps_by_epoch = defaultdict[int, float](float)

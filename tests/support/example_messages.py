@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from paceline.events import GradientTraffic
 from paceline.protocol import messages
 
 # The numbers are the protocol: a message that is renumbered or whose fields move breaks older peers unseen.
@@ -34,7 +35,10 @@ WIRE: list[tuple[Any, list[Any]]] = [
         messages.InputsRead("i", "h", "p", b"s", messages.InputFingerprints()),
         [65, "i", "h", "p", b"s", [{}, {}, {}], [], [], {}, True],
     ),
-    (messages.SpeedReport((messages.Transfer(1, None, 9, 0.5, 0.1),), 2.0), [66, [[1, None, 9, 0.5, 0.1]], 2.0]),
+    (
+        messages.SpeedReport((messages.Transfer(1, None, 9, 0.5, 0.1),), 2.0, GradientTraffic(8, 4, 0.5), True),
+        [66, [[1, None, 9, 0.5, 0.1]], 2.0, [8, 4, 0.5], True],
+    ),
     (messages.Retune(1, "int4", True), [67, 1, "int4", True]),
     (messages.AdoptWorker(b"s"), [44, b"s"]),
 ]

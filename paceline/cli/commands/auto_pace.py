@@ -25,10 +25,9 @@ from paceline.config import NEVER, Job
 from paceline.config.job import TRIALS_DIRECTORY
 from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import FILES_NOTICE_KIND, Metric, Notice, Output, Record, Started, Wrapped
-from paceline.paces import Local, Overlap, Sync
+from paceline.paces import MIN_AUTO_PERIOD, Local, Overlap, Sync
 from paceline.protocol.hosts.pace_choice import (
     MIN_IMBALANCE,
-    MIN_PERIOD,
     ClusterMeasurement,
     PaceChoice,
     Route,
@@ -114,7 +113,7 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
     cluster = merge_trial_reports(reports, (job.server_hosts or job.servers) if job.servers else 0)
     if math.isinf(cluster.link_bytes_per_s):
         return job, ONE_MACHINE_REASON
-    refusal = _find_conflict(job, pace=Overlap(MIN_PERIOD)) or refusal
+    refusal = _find_conflict(job, pace=Overlap(MIN_AUTO_PERIOD)) or refusal
     if any(report.has_sparse_gradients for report in reports):
         refusal = refusal or "they would send whole tables instead of sparse gradients"
     pace = job.pace if "pace" not in auto else Sync() if refusal else None
@@ -122,7 +121,7 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
         "balance" in auto
         and has_slower_worker(reports)
         and all(report.can_balance for report in reports)
-        and not _find_conflict(job, pace=pace or Overlap(MIN_PERIOD), balance=True)
+        and not _find_conflict(job, pace=pace or Overlap(MIN_AUTO_PERIOD), balance=True)
     )
     codec = None if "codec" in auto else job.codec
     choice = choose_pace(cluster, pace=pace, codec=codec, may_balance=may_balance or job.balance)

@@ -121,7 +121,8 @@ class DenseReduceBuffers:
         if buffer is None or size_bytes > buffer.nbytes:
             return None
         if size_bytes < buffer.nbytes:
-            buffer = self._packed_payload_by_sender[sender] = torch.empty(size_bytes, dtype=torch.uint8, device="cpu")
+            buffer = torch.empty(size_bytes, dtype=torch.uint8, device="cpu")
+            self._packed_payload_by_sender[sender] = buffer
         return as_bytes(buffer)
 
     def on_gradient_received(self, sender: int, sub_bucket: int, step: int) -> None:

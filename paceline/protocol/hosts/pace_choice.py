@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from statistics import harmonic_mean
 
-from paceline.paces import Local, Overlap, Pace, Sync
+from paceline.paces import MIN_AUTO_PERIOD, Local, Overlap, Pace, Sync
 
 # Codec -> its fraction of the bytes of float32
 SIZE_RATIO_BY_CODEC = {"none": 1.0, "bf16": 1 / 2, "int8": 17 / 64, "int4": 9 / 64, "int2": 5 / 64}
@@ -22,7 +22,6 @@ CHEAP_FRACTION = 0.25  # an exchange is cheap if it adds at most this fraction t
 ROUND_TRIPS_PER_ROUND = 2  # for which a step of ``sync`` or the end of a period blocks
 MAX_ROUND_TRIP_FRACTION = 0.2  # of a period
 TRANSFER_MARGIN = 1.25  # an overlapped transfer gets this multiple of its predicted time
-MIN_PERIOD = 4
 SMALL_PERIOD = 4  # a stronger codec is chosen only to shorten a longer period
 MAX_PERIOD = 500
 MIN_IMBALANCE = 1.3  # ratio of the slowest to the fastest worker's step from which ``--balance`` pays
@@ -179,13 +178,13 @@ def _choose_overlap(transfers: dict[str, float], round_trip: float) -> tuple[Pac
 def _choose_local_sgd(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str]:
     """Returns ``local:H`` with the least H that keeps the exchange under CHEAP_FRACTION, and the codec for it."""
     waits = {codec: _wait_per_step(Sync(), transfer, round_trip) for codec, transfer in transfers.items()}
-    period = min(max(math.ceil(min(waits.values()) / CHEAP_FRACTION), MIN_PERIOD), MAX_PERIOD)
+    period = min(max(math.ceil(min(waits.values()) / CHEAP_FRACTION), MIN_AUTO_PERIOD), MAX_PERIOD)
     return Local(period), _choose_codec(Local(period), waits)
 
 
 def _shortest_period(transfer: float, round_trip: float) -> int:
     for_round_trips = math.floor(ROUND_TRIPS_PER_ROUND * round_trip / MAX_ROUND_TRIP_FRACTION) + 1
-    return max(MIN_PERIOD, math.ceil(TRANSFER_MARGIN * transfer) + 1, for_round_trips)
+    return max(MIN_AUTO_PERIOD, math.ceil(TRANSFER_MARGIN * transfer) + 1, for_round_trips)
 
 
 def _shortest_delay(period: int, transfer: float, round_trip: float) -> int:

@@ -18,13 +18,12 @@ from typing import NamedTuple
 import msgspec
 
 from paceline.events import GradientTraffic, MachineStatus
-from paceline.paces import Local, Overlap, Pace, Sync
+from paceline.paces import MIN_AUTO_PERIOD, Local, Overlap, Pace, Sync
 from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.hosts.pace_choice import (
     BACKWARD_FRACTION,
     MAX_PERIOD,
     MIN_IMBALANCE,
-    MIN_PERIOD,
     ClusterMeasurement,
     Route,
     divided_step_s,
@@ -44,7 +43,7 @@ from paceline.protocol.machine_speeds import (
 # Codec -> the assumed progress per sample. With local steps, int8 takes less CPU time than bf16.
 PROGRESS_BY_CODEC = {"none": 1.0, "int8": 0.995, "int4": 0.97}
 PROGRESS_BY_CODEC_AT_SYNC = {"none": 1.0, "int8": 0.995, "int4": 0.99}
-LOCAL_PACE = Overlap(MIN_PERIOD, 1)  # the run can double this period, but not shorten it
+LOCAL_PACE = Overlap(MIN_AUTO_PERIOD, 1)  # the run can double this period, but not shorten it
 # A longer period loses over a quarter of each sample. A machine that needs one waits instead, if it can.
 MAX_PERIOD_OF_OPTIONAL_MACHINE = 32
 MIN_GAIN = 1.1

@@ -70,7 +70,7 @@ class AgentStarter:
         self._failed_ranks = SimpleQueue[int]()
         self._exit_stack = ExitStack()
         self._last_sent_progress: TrainingProgress | None = None
-        self._tuner = RunTuner(job, lambda launcher: self._ranks.drop_newcomers(launcher))
+        self._tuner = RunTuner(job, lambda launcher: self._ranks.drop_joining_workers(launcher))
         self._is_planned_restart = False
         self._starting_hosts = set[int]()
 

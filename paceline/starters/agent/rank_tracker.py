@@ -48,7 +48,7 @@ class RankTracker:
     def drop(self, rank: int, rejoin_delay_s: float = RESTART_DELAY_S) -> None:
         self._rejoin_delay_s_by_dropped_rank.setdefault(rank, rejoin_delay_s)
 
-    def drop_newcomers(self, launcher: LauncherClient) -> None:
+    def drop_joining_workers(self, launcher: LauncherClient) -> None:
         """Ends the workers that are still joining, since a stop would wait for their downloads."""
         if self._cluster.table.has_fixed_ranks:
             return

@@ -282,7 +282,7 @@ def test_whole_steps_do_not_depend_on_shares(shares: tuple[float, ...], is_balan
 
 
 @pytest.mark.parametrize(("slow_s", "kind"), [(1.5, "balance"), (9, "without ['b']")])
-def test_machine_with_divided_batches_stays_while_its_share_pays(slow_s: float, kind: str) -> None:
+def test_machine_with_divided_batches_stays_while_smaller_share_pays(slow_s: float, kind: str) -> None:
     ranges_s = {"a": (0.1, 0.75), "b": (slow_s / 8, slow_s)}
     assert settle(divided(950, (0.75, slow_s), step_ranges_s=ranges_s))[0] == kind
 
