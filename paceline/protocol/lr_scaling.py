@@ -102,14 +102,19 @@ def choose_scaling(
         return StepScaling(float(named.get(setting, setting)))
     if family is OptimizerFamily.OTHER or split is BatchSplit.SIZED_BY_SCRIPT:
         return NO_SCALING
-    if split is BatchSplit.DIVIDED:
-        if family is OptimizerFamily.SGD or pace.averages_gradients:
-            return NO_SCALING
-        # Each worker's Adam divides by the size of its own gradients, which are noisier than those of whole batches.
-        return StepScaling(math.sqrt(gain), keeps_weight_decay=True, is_measured=True)
-    # Adam divides an averaged gradient by its size, which already gives the square root of the gain.
-    factor = math.sqrt(gain) if family is OptimizerFamily.ADAM and pace.averages_gradients else gain
-    return StepScaling(factor, min(num_workers, _MAX_MOMENTUM_POWER[family]), is_measured=True)
+    is_divided = split is BatchSplit.DIVIDED
+    if is_divided and (family is OptimizerFamily.SGD or pace.averages_gradients):
+        return NO_SCALING
+    power = min(num_workers, _MAX_MOMENTUM_POWER[family])
+    if family is OptimizerFamily.SGD:
+        return StepScaling(gain, power, is_measured=True)
+    # At the low rates of fine-tuning, the updates agree and the gain is 1, yet fewer steps cover less distance.
+    lowest = math.sqrt(power)
+    if is_divided:  # each worker's Adam divides by the size of its own gradients, which are noisier than a batch's
+        return StepScaling(math.sqrt(max(gain, lowest)), keeps_weight_decay=True, is_measured=True)
+    if pace.averages_gradients:  # Adam divides the average by its size, which already gives the root of the gain
+        return StepScaling(max(math.sqrt(gain), lowest), power, is_measured=num_workers > power)
+    return StepScaling(max(gain, lowest), power, is_measured=True)
 
 
 def scale_settings(group: Mapping[str, Any], scaling: StepScaling) -> dict[str, Any]:

@@ -172,6 +172,10 @@ def run_on(places, body, **options):
     return run_job(body, workers=len(places), **hosts, **options)
 
 
+def adam_factor(pace, num_workers):
+    return lambda gain: max(1 if pace == "sync" else gain, math.sqrt(num_workers))
+
+
 def assert_follows_formula(places, optimizer_name, choose_factor, pace, *, power=1, **options):
     if pace == "sync":
         weights, own_settings = sync_formula(optimizer_name, len(places), choose_factor, power)
@@ -190,14 +194,22 @@ def assert_follows_formula(places, optimizer_name, choose_factor, pace, *, power
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("pace", ["sync", "local:3", "overlap:4:1"])
 def test_auto_follows_formula(pace, places):
-    choose_factor = math.sqrt if pace == "sync" else float
-    assert_follows_formula(places, "adam", choose_factor, pace, power=len(places), scale_lr="auto")
+    assert_follows_formula(places, "adam", adam_factor(pace, len(places)), pace, power=len(places), scale_lr="auto")
+
+
+@pytest.mark.slow
+def test_adam_on_five_workers_gets_root_of_gain_above_two():
+    assert_follows_formula(("",) * 5, "adam", lambda gain: max(math.sqrt(gain), 2), "sync", power=4, scale_lr="auto")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer_name", "pace", "choose_factor", "power"),
-    [("cycled-adam", "sync", math.sqrt, 3), ("cycled-sgd", "sync", float, 2), ("cycled-sgd", "local:3", float, 2)],
+    [
+        ("cycled-adam", "sync", adam_factor("sync", 3), 3),
+        ("cycled-sgd", "sync", float, 2),
+        ("cycled-sgd", "local:3", float, 2),
+    ],
 )
 def test_momentum_from_scheduler_is_scaled(optimizer_name, pace, choose_factor, power):
     options = {"power": power, "scale_lr": "auto", "split": BatchSplit.PER_WORKER}
@@ -207,7 +219,10 @@ def test_momentum_from_scheduler_is_scaled(optimizer_name, pace, choose_factor, 
 @pytest.mark.slow
 @pytest.mark.parametrize("pace", ["local:3", "overlap:4:1"])
 def test_divided_local_steps_give_adam_root_of_gain_and_same_weight_decay(pace):
-    assert_follows_formula(PLACEMENTS["3"], "adamw", math.sqrt, pace, scale_lr="auto", split=BatchSplit.DIVIDED)
+    def choose_factor(gain):
+        return math.sqrt(adam_factor(pace, 3)(gain))
+
+    assert_follows_formula(PLACEMENTS["3"], "adamw", choose_factor, pace, scale_lr="auto", split=BatchSplit.DIVIDED)
 
 
 @pytest.mark.parametrize(
@@ -297,7 +312,7 @@ def test_momentum_returns_to_value_of_script_when_workers_leave():
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["one-host"]])
 def test_custom_adam_gets_factor(places):
-    assert_follows_formula(places, "own-adam", float, "local:3", scale_lr="auto")
+    assert_follows_formula(places, "own-adam", adam_factor("local:3", 3), "local:3", scale_lr="auto")
 
 
 @pytest.mark.slow
