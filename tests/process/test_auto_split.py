@@ -82,7 +82,8 @@ def read_slices(runner: Runner):
 
 def assert_job_was_kept(runner: Runner, ended, *, extra_steps: int = 0) -> None:
     assert ended.code == 0, ended.err
-    assert "warning" not in ended.err and "becomes" not in ended.err
+    assert "warning" not in ended.err
+    assert "becomes" not in ended.err
     result = read_result(runner)
     assert result["rate"] == 0
     assert 0 <= result["steps"] - EPOCHS * STEPS <= extra_steps
@@ -151,7 +152,8 @@ def test_slower_worker_gets_smaller_slices(runner: Runner) -> None:
     prepare(runner, ())
     assert_job_was_kept(runner, runner.run(SCRIPT, "--auto", "--pace", "sync", "--balance", args=["unequal"]))
     sizes = {rank: len(numbers) for rank, step, numbers in read_slices(runner) if step == EPOCHS * STEPS - 2}
-    assert sum(sizes.values()) == 12 and sizes[0] > sizes[1]
+    assert sum(sizes.values()) == 12
+    assert sizes[0] > sizes[1]
 
 
 @pytest.mark.sampled
@@ -174,7 +176,8 @@ def test_batches_that_cannot_be_divided_stay_whole_and_the_run_says_so(kind: str
     prepare(runner, ())
     ended = runner.run(SCRIPT, "--auto", "--pace", "sync", args=[kind])
     assert ended.code == 0, ended.err
-    assert ended.err.count(line) == 1 and "warning" not in ended.err
+    assert ended.err.count(line) == 1
+    assert "warning" not in ended.err
     assert len(read_slices(runner)[0][2]) == (2 if kind == "tiny" else 12)
     assert read_result(runner)["rate"] == pytest.approx(0, abs=2e-4)
 
@@ -183,6 +186,7 @@ def test_script_that_sizes_batches_for_the_workers_is_left_alone(runner: Runner)
     prepare(runner, ())
     ended = runner.run(SCRIPT, "--auto", "--pace", "sync", args=["sized"])
     assert ended.code == 0, ended.err
-    assert "becomes" not in ended.err and "lr_scale" not in ended.err
+    assert "becomes" not in ended.err
+    assert "lr_scale" not in ended.err
     assert ended.err.count("the script reads run.num_workers") == 1
     assert len(read_slices(runner)[0][2]) == 6

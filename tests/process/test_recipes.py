@@ -109,7 +109,8 @@ def test_notebook_ends_with_undisturbed_weights_after_machine_loss(
         "range(200)": "range(2)",
         "--checkpoint-every 30s": "--checkpoint-every 130",
         "import sys\n": "import sys\nfrom standing import stand\n",
-        "optimizer.step()\n": "optimizer.step()\n        if (run := paceline.init()).is_main and run.step == 140: stand(140)\n",
+        "optimizer.step()\n": "optimizer.step()\n        run = paceline.init()\n"
+        "        if run.is_main and run.step == 140: stand(140)\n",
     }
     page = read_page("notebooks.md", edits)
     pause_points.prepare(runner, [140])

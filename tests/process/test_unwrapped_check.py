@@ -165,5 +165,3 @@ def test_differing_worker_data_warns(args: list[str], runner: Runner) -> None:
     warnings = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
     assert len(warnings) == len(args)
     assert all("do not have the same data" in text and text in ended.err for text in warnings)
-
-

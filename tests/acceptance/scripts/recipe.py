@@ -49,9 +49,9 @@ for epoch in range(EPOCHS):
         print(loss, scheduler.get_last_lr()[0], file=file)
     if loss < best:
         best = loss
-        torch.save(model.state_dict(), results / "best.pt")
+        torch.save(model.state_dict(), results / "best.pt")  # noqa: TID251
 
-model.load_state_dict(torch.load(results / "best.pt"))
+model.load_state_dict(torch.load(results / "best.pt"))  # noqa: TID251
 with torch.no_grad():
     np.savetxt(results / "predictions.txt", model(x[1000:]).softmax(1).numpy())
 np.savetxt(results / "targets.txt", y[1000:].numpy())
