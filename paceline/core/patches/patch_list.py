@@ -486,6 +486,7 @@ TRANSFORMERS = Patch(
 DIVIDED_BATCHES = Patch(
     *_in_each("accelerate.accelerator", "prepare_data_loader Accelerator.prepare"),
     "accelerate.scheduler:AcceleratedScheduler.step",
+    "accelerate.utils.operations:_gpu_gather",
     *_in_each(
         "transformers.trainer",
         "Trainer.create_accelerator_and_postprocess Trainer.set_initial_training_values "

@@ -31,14 +31,16 @@ from paceline.extensions.ddp.divided_samplers import (
     find_divided_sampler,
     find_unsupported_sampling,
 )
-from paceline.extensions.ddp.loader_positions import LoaderTracker
+from paceline.extensions.ddp.loader_positions import LoaderTracker, TrackedBatches
 from paceline.extensions.ddp.loss_graph import UNKNOWN_LOSS, SampleMixingCheck, find_means
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
+from paceline.extensions.ddp.slice_balancer import SliceBalancer
 from paceline.protocol.batch_split import BatchSplit, describe_changed_job
 
 # A replay must take the path of its own history, whatever the run has decided since.
 _TRIAL_VALUE = "the ranks try to divide batches"
 _FAILED_TRIAL_VALUE = "why batches are not divided"
+_BALANCE_VALUE = "the ranks balance their slices"
 _POSITION = (0, 0)
 _SIZED_CALL = "the search for the number of ranks in the source"
 _VERDICT_CALL = "the check of the divided batch"
@@ -72,10 +74,10 @@ class BatchDivision:
         is_requested = self._job.split_batches or self._job.chooses_batch_split
         self._is_possible = self._job.workers > 1 and not self._job.uses_torch_groups
         failure = log.find_value(_FAILED_TRIAL_VALUE, _POSITION)
-        if log.has_steps_to_replay:
-            is_requested = log.find_value(_TRIAL_VALUE, _POSITION) is not None
-        elif is_requested:
-            log.store_value(_TRIAL_VALUE, _POSITION, b"")
+        is_requested = _keep_for_replay(log, _TRIAL_VALUE, is_requested)
+        self._balancer = None
+        if _keep_for_replay(log, _BALANCE_VALUE, self._job.chooses_batch_split):
+            self._balancer = SliceBalancer(log, self._show_note)
         self._is_requested = is_requested and self._is_possible
         self._is_wanted = self._is_requested and failure is None
         self._reason = (failure or b"").decode()
@@ -104,6 +106,15 @@ class BatchDivision:
     def follows_one_process(self) -> bool:
         """True if the run stays as close to ``python SCRIPT`` as it can, with divided batches or without."""
         return self._is_requested and not self._is_sized_by_script
+
+    @property
+    def has_balanced_slices(self) -> bool:
+        """True if the slices' sizes have changed in the latest pass over the training loader."""
+        return bool(self._loaders.latest_slice_changes)
+
+    def _show_note(self, text: str) -> None:
+        if self._runtime.rank == 0:
+            self._runtime.show_notice(text, "note")
 
     def leave_to_script(self) -> None:
         """Notes that the script is written for this number of ranks."""
@@ -167,17 +178,29 @@ class BatchDivision:
     # --- the first batch ---
 
     def before_forward(self, models: Sequence[nn.Module]) -> None:
+        if self._balancer is not None:
+            self._balancer.before_forward()
         if self._split or self._checked_batch == self._loaders.num_training_batches:
             return
         self._checked_batch = self._loaders.num_training_batches
         if self._check is not None:  # of an evaluation without ``no_grad``
             self._check.close()
         sampler = find_divided_sampler(self._loaders.latest_loader)
-        self._check = SampleMixingCheck(models, len(sampler.rows)) if isinstance(sampler, SlicedBatches) else None
+        self._check = SampleMixingCheck(models, sampler.even_size) if isinstance(sampler, SlicedBatches) else None
 
     def before_step(self) -> None:
-        """Decides for a script that has not called ``Tensor.backward``."""
-        self._follow_loader(None, [])
+        if not self._log.num_steps:  # decides for a script that has not called ``Tensor.backward``
+            self._follow_loader(None, [])
+        if self._balancer is not None and (sliced := self._find_sliced_iteration()):
+            self._balancer.before_step(*sliced)
+
+    def _find_sliced_iteration(self) -> tuple[TrackedBatches, SlicedBatches] | None:
+        """Returns the current pass over the training loader, if its slices can change."""
+        batches = self._loaders.latest_batches
+        if not self.is_divided or type(batches) is not TrackedBatches or self._loaders.is_read_by_thread:
+            return None
+        sampler = batches.loader.batch_sampler
+        return (batches, sampler) if isinstance(sampler, SlicedBatches) and not batches.position.is_exhausted else None
 
     def _follow_loader(self, loss: Tensor | None, models: Sequence[nn.Module]) -> None:
         self._sampler = find_divided_sampler(self._loaders.latest_loader) or self._sampler
@@ -210,8 +233,8 @@ class BatchDivision:
                 why="the script's schedule and its position in the epoch depend on that",
                 fix="resume without changing --split-batches, --auto or --scale-lr",
             )
-        if note and self._runtime.rank == 0 and not self._log.has_steps_to_replay:
-            self._runtime.show_notice(note, "note")
+        if note and not self._log.has_steps_to_replay:
+            self._show_note(note)
 
     def _check_loss(self, loss: Tensor | None, models: Sequence[nn.Module]) -> tuple[str, bool]:
         """Returns why the loss cannot be divided, and whether it averages over other things than samples."""
@@ -229,7 +252,7 @@ class BatchDivision:
             if not (reason or self._log.has_steps_to_replay):
                 with self.pause_averaging():
                     reason = check.find_mixing(loss, means)
-            return reason, any(mean.count != len(self._sampler.rows) for mean in means)
+            return reason, any(mean.count != self._sampler.even_size for mean in means)
         finally:
             check.close()
 
@@ -267,17 +290,31 @@ class BatchDivision:
         self._follow_loader(loss, models)
         if not (self.is_divided and loss.grad_fn is not None and loss.numel() == 1):
             return 1.0
+        if self._balancer is not None and (sliced := self._find_sliced_iteration()):
+            self._balancer.before_backward(loss, *sliced)
         weight = self.batch_weight
         if isinstance(self._sampler, SlicedBatches):
-            means = find_means(loss.grad_fn) if self._counts_values or self.is_token_sum else []
-            if not (self.is_token_sum and (means is None or any(mean.is_divided_later for mean in means))):
-                weight = self._job.workers * len(self._sampler.rows) / self._sampler.batch_size
-            if self._counts_values:
-                totals = self.sum_over_ranks([mean.count for mean in means or ()])
-                for mean, total in zip(means or (), totals, strict=False):
-                    self._scale_gradient(mean.node, self._job.workers * mean.count / (total or 1) / weight)
+            weight = self._weight_slice(loss, self._sampler)
         self._scale_gradient(loss.grad_fn, weight)
         self.last_weight = weight
+        return weight
+
+    def _weight_slice(self, loss: Tensor, sampler: SlicedBatches) -> float:
+        """Returns the weight of the whole loss, and corrects it for each of its means. Libraries prefetch batches, so
+        only the loss itself tells the size of a balanced slice."""
+        needs_counts = self._counts_values or self.has_balanced_slices
+        means = find_means(loss.grad_fn) if needs_counts or self.is_token_sum else []
+        if self.is_token_sum and (means is None or any(mean.is_divided_later for mean in means)):
+            return self.batch_weight
+        weight = self._job.workers * sampler.even_size / sampler.batch_size
+        if not needs_counts:
+            return weight
+        totals = self.sum_over_ranks([mean.count for mean in means or ()])
+        pairs = zip(means or (), totals, strict=False)
+        weight_by_node = {mean.node: self._job.workers * mean.count / (total or 1) for mean, total in pairs}
+        weight = next(iter(weight_by_node.values()), 0.0) or weight
+        for node, own_weight in weight_by_node.items():
+            self._scale_gradient(node, own_weight / weight)
         return weight
 
     def _scale_gradient(self, node: Any, factor: float) -> None:
@@ -294,6 +331,15 @@ class BatchDivision:
 
         result = self._log.collective(_COUNTS_CALL, msgspec.msgpack.encode(values), combine)
         return msgspec.msgpack.decode(result, type=list[float])
+
+
+def _keep_for_replay(log: ReplayLog, name: str, is_set: bool) -> bool:
+    """Returns ``is_set``, or in a replay the value that it had the first time."""
+    if log.has_steps_to_replay:
+        return log.find_value(name, _POSITION) is not None
+    if is_set:
+        log.store_value(name, _POSITION, b"")
+    return is_set
 
 
 def _multiply(factor: float, gradients: Sequence[Tensor | None]) -> tuple[Tensor | None, ...]:

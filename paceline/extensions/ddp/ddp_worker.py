@@ -340,8 +340,8 @@ class DdpWorker(Worker):
         if self.runtime.finished and not self.runtime.may_finish_batch(index):
             self.runtime.stop_if_requested()
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
+        self.division.before_step()
         if not self.log.num_steps:
-            self.division.before_step()
             self._seeds.stop()
             self._replay_report.compare_start_of_script()
             for extension in self.extensions:

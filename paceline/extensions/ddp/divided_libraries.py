@@ -9,7 +9,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.utils.data import DataLoader, SequentialSampler
@@ -43,6 +43,7 @@ class LibraryDivider:
         _PATCH.wrap("accelerator.prepare_data_loader", self._prepare_data_loader)
         _PATCH.wrap("Accelerator.prepare", self._note_models)
         _PATCH.wrap("AcceleratedScheduler.step", self._step_scheduler)
+        _PATCH.wrap("operations._gpu_gather", self._gather_slices)
 
     def _note_models(self, original: _Original, accelerator: Any, *objects: Any, **options: Any) -> Any:
         self._prepared_models = [*accelerator._models, *(each for each in objects if isinstance(each, torch.nn.Module))]
@@ -70,6 +71,21 @@ class LibraryDivider:
         """Accelerate steps a scheduler once for each process, unless it has divided the batches."""
         scheduler.split_batches |= self._division.is_divided
         return original(scheduler, *args, **options)
+
+    def _gather_slices(self, original: _Original, values: Any) -> Any:
+        """Accelerate gathers only tensors of equal length, which those of balanced slices are not."""
+
+        def gather(tensor: torch.Tensor) -> torch.Tensor:
+            if not tensor.dim():
+                return cast(torch.Tensor, original(tensor))
+            lengths = original(torch.tensor(len(tensor), device=tensor.device)).tolist()
+            padded = torch.cat([tensor, tensor.new_zeros(max(lengths) - len(tensor), *tensor.shape[1:])])
+            parts = original(padded).chunk(len(lengths))
+            return torch.cat([part[:length] for part, length in zip(parts, lengths, strict=True)])
+
+        if not self._division.has_balanced_slices:
+            return original(values)
+        return sys.modules["accelerate.utils"].recursively_apply(gather, values, error_on_other_type=True)
 
     # --- the Trainer ---
 

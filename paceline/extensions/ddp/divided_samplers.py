@@ -7,16 +7,20 @@ from __future__ import annotations
 
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
+
+from paceline.core.data.load_balancing import WorkerBatchSizes
 
 # These classes draw their order from torch's generators alone, and know nothing of ranks.
 _KNOWN_PACKAGES = ("torch", "accelerate", "transformers", "sentence_transformers")
 _BATCH_SAMPLERS = ("BatchSampler", "DefaultBatchSampler")
 _SEEDED_SAMPLERS = ("SequentialSampler", "SeedableRandomSampler")
 _SAMPLERS = (*_SEEDED_SAMPLERS, "RandomSampler", "SubsetRandomSampler", "WeightedRandomSampler", "LengthGroupedSampler")
+
+SliceChange = tuple[int, WorkerBatchSizes]  # the index of a batch, and the sizes of the slices from there on
 
 
 class DividedSampler(ABC):
@@ -54,13 +58,26 @@ class SlicedBatches(DividedSampler):
     gradients is right with the weights of any other batch."""
 
     @property
-    def rows(self) -> range:
-        start = self.batch_size * self.process_index
-        return range(start // self.num_processes, (start + self.batch_size) // self.num_processes)
+    def even_size(self) -> int:
+        """The size of this rank's slice, until the slices are balanced."""
+        return self.sizes_of_batch(0, ())[self.process_index]
+
+    def sizes_of_batch(self, index: int, changes: Sequence[SliceChange]) -> WorkerBatchSizes:
+        bounds = (rank * self.batch_size // self.num_processes for rank in range(self.num_processes + 1))
+        even = tuple(stop - start for start, stop in itertools.pairwise(bounds))
+        return next((sizes for first, sizes in reversed(changes) if first <= index), even)
 
     def __iter__(self) -> Iterator[list[Any]]:
-        rows = self.rows
-        return (each[rows.start : rows.stop] if len(each) == self.batch_size else each for each in self.batch_sampler)
+        return self.iterate(())
+
+    def iterate(self, changes: Sequence[SliceChange]) -> Iterator[list[Any]]:
+        """``changes`` may grow meanwhile."""
+
+        def cut(index: int, batch: list[Any]) -> list[Any]:
+            *earlier, own = self.sizes_of_batch(index, changes)[: self.process_index + 1]
+            return batch[sum(earlier) :][:own] if len(batch) == self.batch_size else batch
+
+        return itertools.starmap(cut, enumerate(self.batch_sampler))
 
     def share_of_last_batch(self, *, is_last_step: bool) -> float:
         is_short = is_last_step and len(self.batch_sampler.sampler) < len(self) * self.batch_size

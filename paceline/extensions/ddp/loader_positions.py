@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs, set_rng_state
+from paceline.extensions.ddp.divided_samplers import SliceChange, SlicedBatches
 
 _MAX_REREAD_S = 120.0
 _OTHER_AUGMENTATIONS_REASON = (
@@ -46,6 +47,8 @@ class LoaderPosition(msgspec.Struct, array_like=True):
     is_exhausted: bool = False
     batch_checksum: int = 0  # checksum of the latest batch's values; set only if ``num_workers`` > 0
     state: bytes = b""  # the encoded ``state_dict`` of a subclass's loader or iterator
+    slice_changes: list[SliceChange] = []  # this and the next belong to ``SliceBalancer``
+    next_balance_batch: int = 0
 
 
 class TrackedIndices:
@@ -70,7 +73,9 @@ class TrackedIndices:
         # Positions saved by earlier paceline versions have no checksum, and were recorded at the second call.
         if self.position.at_iter is None or (self.target is not None and not self.target.batch_checksum):
             self.position.at_iter = self._synchronize(None if self.target is None else self.target.at_iter)
-        return self._yield_indices(iter(self._sampler), self.position, self.target, self.num_skipped)
+        sampler = self._sampler
+        indices = sampler.iterate(self.position.slice_changes) if isinstance(sampler, SlicedBatches) else iter(sampler)
+        return self._yield_indices(indices, self.position, self.target, self.num_skipped)
 
     def _yield_indices(
         self, indices: Iterator[Any], position: LoaderPosition, target: LoaderPosition | None, num_skipped: int
@@ -131,6 +136,7 @@ class TrackedBatches:
         self.loader = loader
         self._tracker = tracker
         self._steps_at_start = tracker.get_num_steps()
+        self._slice_changes = list[SliceChange]()
         if getattr(loader, "num_workers", 0):  # torch then draws the order at once, else for the first batch
             tracker.before_sampling(loader)
         self._open(None, 0)
@@ -143,13 +149,21 @@ class TrackedBatches:
         indices.target = target
         indices.num_skipped = num_skipped
         self._indices = indices
-        indices.position = LoaderPosition(num_batches=num_skipped)
+        indices.position = LoaderPosition(num_batches=num_skipped, slice_changes=self._slice_changes)
         self.position = indices.position
+        if target is not None:
+            self._slice_changes[:] = target.slice_changes
+            self.position.next_balance_batch = target.next_balance_batch
         original, vars(loader)[name] = vars(loader)[name], indices
         try:
             self._batches = self._tracker.original_iter(loader)
         finally:
             vars(loader)[name] = original
+
+    @property
+    def num_drawn(self) -> int:
+        """The number of batches whose indices the loader has drawn, including those that it prefetches."""
+        return self._indices.recent_indices[-1][0]
 
     def checked_position(self) -> LoaderPosition:
         """Returns the position with its ``order_checksum``."""
@@ -240,6 +254,7 @@ class LoaderTracker:
         self._epoch_batches: Callable[[], TrackedBatches | None] = lambda: None
         self._latest_batches: Callable[[], TrackedBatches | None] = lambda: None
         self._latest_loader: Callable[[], DataLoader[Any] | None] = lambda: None
+        self.latest_slice_changes = list[SliceChange]()  # outlives its iteration, which ends before the last step
         self.num_training_batches = 0  # in this process
         self.epoch = 0
         self.is_read_by_thread = False
@@ -266,6 +281,11 @@ class LoaderTracker:
     def latest_loader(self) -> DataLoader[Any] | None:
         """The last loader that has yielded a batch while autograd was enabled."""
         return self._latest_loader()
+
+    @property
+    def latest_batches(self) -> TrackedBatches | None:
+        """The iteration over ``latest_loader``, while the script holds it."""
+        return self._latest_batches()
 
     def evaluation_loaders(self) -> list[DataLoader[Any]]:
         """Returns the loaders that have never yielded a batch while autograd was enabled."""
@@ -294,6 +314,7 @@ class LoaderTracker:
             return
         self._latest_batches = weakref.ref(batches)
         self._latest_loader = weakref.ref(batches.loader)
+        self.latest_slice_changes = batches.position.slice_changes
         self.is_read_by_thread |= threading.current_thread() is not threading.main_thread()
         if batches.loader not in self._id_by_loader:
             num_steps, count = self._latest_id

@@ -55,6 +55,7 @@ class ReplayLog:
         self.dropped_calls = set[str]()  # describes the collectives that were replayed without their results
         self.is_replaying = bool(runtime.variable_calls.restart_reason)
         self.num_steps = 0
+        self.collective_wait_s = 0.0  # in total
         self._num_calls = [0, 0]  # see ``ScriptSnapshot.num_calls``
         self._records, self._archive = _load_history(runtime) if self.is_replaying else ([], StepArchive())
         self.began_before_0_6 = _has_record_named(self._records, _OLD_HISTORY_VALUE)
@@ -195,10 +196,12 @@ class ReplayLog:
         self.has_new_barrier |= "barrier" in name
 
         def gather() -> bytes:
+            start_s = time.monotonic()
             self.flush()
             parts = self._calls.all_gather(
                 self._num_calls[True], b"%d%b\n%b" % (self._is_replacement, name.encode(), data)
             )
+            self.collective_wait_s += time.monotonic() - start_s
             for rank, part in enumerate(parts):
                 if (other := part[1 : part.find(b"\n")].decode(errors="replace")) != name:
                     what = f"rank {self._rank} is in {name} at {script_call_site()[1]}, but rank {rank} is in {other}"

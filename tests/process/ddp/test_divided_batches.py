@@ -81,6 +81,33 @@ def test_divided_job_survives_resume_and_kills(job: str, runner: Runner, oracle:
 
 
 @pytest.mark.parametrize(
+    "job",
+    [
+        slow("trainer loss=tokens accumulate=3"),
+        long("trainer"),
+        long("accelerate loss=tokens"),
+        long("lightning"),
+        long("fabric"),
+    ],
+)
+def test_faster_rank_gets_larger_slices_through_resume_and_kills(job: str, runner: Runner, oracle: Oracle) -> None:
+    is_accumulated = "accumulate" in job
+    job += " slow=1 batch=16 rows=950 epochs=2"
+    pause, kill = (17, 33) if is_accumulated else (50, 100)
+    faults = f"0:backward:{pause}:pause,1:backward:{kill}"
+    pause_points.prepare(runner, [pause])
+    running = start_paceline(runner, f"{SCRIPT} {job}", "--auto", faults=faults)
+    with pause_points.paused_at(runner, running, pause) as events:
+        running.signal(signal.SIGINT)
+        events.wait_for_output("stopping after this step")
+    sizes = re.search(r"balance: .* (\d+) \+ (\d+) samples", running.end().err)
+    assert sizes
+    assert int(sizes[1]) > int(sizes[2])
+    resumed = runner.start("-m", "paceline", "resume", "--json", FAULTS=faults, HF_HUB_OFFLINE="1")
+    assert_trained_as_python(resumed.end(), oracle, job, faults)
+
+
+@pytest.mark.parametrize(
     ("job", "line", "starts_again"),
     [
         slow("accelerate loss=contrastive", "6 becomes 12, 9 steps per epoch become 5; .*compares samples", True),

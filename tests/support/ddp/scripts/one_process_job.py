@@ -3,7 +3,9 @@
 The data has a short last batch, and a last step with fewer accumulated batches. The model has no dropout.
 """
 
+import os
 import sys
+import time
 
 import faults
 import results
@@ -13,15 +15,16 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 
 LIBRARY = sys.argv[1]
-OPTIONS = {"batch": "6", "accumulate": "1", "loss": "mean", "epochs": "3"} | dict(w.split("=") for w in sys.argv[2:])
-BATCH, ACCUMULATE, EPOCHS = (int(OPTIONS[name]) for name in ("batch", "accumulate", "epochs"))
+OPTIONS = {"batch": "6", "accumulate": "1", "loss": "mean", "epochs": "3", "rows": "51"}
+OPTIONS |= dict(word.split("=") for word in sys.argv[2:])
+BATCH, ACCUMULATE, EPOCHS, NUM_ROWS = (int(OPTIONS[name]) for name in ("batch", "accumulate", "epochs", "rows"))
 LOSS = OPTIONS["loss"]
 
 faults.watch_backward()
 torch.set_default_dtype(torch.float64)
 torch.manual_seed(0)
-inputs = torch.randn(51, 5, 4)
-targets = (inputs @ torch.randn(4, 3)).argmax(2).masked_fill(torch.arange(5) > torch.randint(5, (51, 1)), -100)
+inputs = torch.randn(NUM_ROWS, 5, 4)
+targets = (inputs @ torch.randn(4, 3)).argmax(2).masked_fill(torch.arange(5) > torch.randint(5, (NUM_ROWS, 1)), -100)
 ROWS = [{"x": x, "labels": labels} for x, labels in zip(inputs, targets, strict=True)]
 
 
@@ -32,6 +35,8 @@ class Model(nn.Module):
         self.layers = nn.Sequential(nn.Linear(4, 8), norm, nn.Tanh(), nn.Linear(8, 3))
 
     def forward(self, x, labels, **ignored):
+        if "slow" in OPTIONS and "RANK" in os.environ:  # this rank is on a machine that is three times slower
+            time.sleep(len(x) * (0.012 if os.environ["RANK"] == OPTIONS["slow"] else 0.004))
         logits = self.layers(x.view(BATCH, 5, 4) if LOSS == "fixed_size" else x)
         first = functional.cross_entropy(logits[:, 0], labels[:, 0], reduction="sum" if LOSS == "sum" else "mean")
         if LOSS == "tokens":
@@ -130,6 +135,7 @@ def train_with_accelerate(model, loader):
     accelerator = Accelerator(gradient_accumulation_steps=ACCUMULATE)
     model, loader = accelerator.prepare(model, loader)
     optimizer, scheduler = accelerator.prepare(*make_optimizer(model, EPOCHS * len(loader)))
+    total = 0
     for _ in range(EPOCHS):
         for batch in loader:
             with accelerator.accumulate(model):
@@ -137,7 +143,9 @@ def train_with_accelerate(model, loader):
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
-    return scheduler.scheduler.last_epoch
+            if "slow" in OPTIONS:
+                total += accelerator.gather_for_metrics(batch["x"]).sum()
+    return [scheduler.scheduler.last_epoch, total] if "slow" in OPTIONS else scheduler.scheduler.last_epoch
 
 
 def train_with_fabric(model, loader):
