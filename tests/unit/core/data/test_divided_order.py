@@ -46,7 +46,7 @@ def test_slices_missing_from_the_last_step_get_a_step() -> None:
     assert [*EpochOrder(np.arange(8), 4).without_trained_slices(record([2, 1])).to_batches(1)] == [[6, 7]]
 
 
-def test_resume_with_another_batch_size_batches_the_rest_anew() -> None:
+def test_resume_with_another_batch_size_batches_the_rest_again() -> None:
     order = EpochOrder(np.arange(14), 5).without_trained_slices(record([1, 1], batch_size=4)).divided(5)
     assert [*order.to_batches(1)] == [[4, 5, 6, 7, 8], [9, 10, 11, 12, 13]]
 
