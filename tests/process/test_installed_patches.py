@@ -86,6 +86,7 @@ def test_doctor_lists_patches_in_their_order(runner: Runner) -> None:
         "WRITE_PROTECTION",
         "TRIAL_END",
         "REMOTE_FILES",
+        "PRIVATE_FILES",
         "SETUP_END",
     ]
     text = " ".join(runner.paceline("doctor", "--patches").out.split())

@@ -12,12 +12,13 @@ import pytest
 
 from tests.support.syntax_trees import package_trees, walk_statements
 
-# Private members of torch, which some of our classes happen to have too.
+# Private members of torch and its libraries, which some of our classes happen to have too.
 TORCH_NAMES = {
     *("_buffers", "_modules", "_parameters"),  # of a module
     *("_base", "_indices", "_values", "_version"),  # of a tensor
     *("_num_yielded", "_workers"),  # of a loader's iterator
     *("_devices", "_schedulers"),  # of gloo's options, and of SequentialLR
+    "_models",  # of Accelerate's Accelerator
 }
 LOADER_SLOT = "_paceline"  # private only to the script, whose loader carries it
 
