@@ -10,6 +10,7 @@ import os
 import platform
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,17 +40,18 @@ def main(directory: Path) -> None:
             return self.lr_scheduler
 
         def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
-            return model(inputs["rows"])
-
-        def training_step(self, model: Any, inputs: Any, *args: Any) -> Any:
-            num_samples = len(inputs["rows"])
             times_s.append(time.monotonic())
             start_s = time.thread_time()
-            loss = super().training_step(model, inputs, *args)
+            loss = model(inputs["rows"])
+            after_backward = partial(self.end_batch, len(inputs["rows"]), start_s)
+            # An own ``training_step`` would keep paceline from dividing the batches.
+            loss.register_hook(lambda _: torch.autograd.Variable._execution_engine.queue_callback(after_backward))
+            return loss
+
+        def end_batch(self, num_samples: int, start_s: float) -> None:
             if trial.cluster.batch_s:
                 _pause(trial.cluster, directory, num_samples / trial.batch_size, time.thread_time() - start_s)
             log_step(directory, self.state.global_step + 1, num_samples)
-            return loss
 
     arguments = library.TrainingArguments(
         per_device_train_batch_size=trial.batch_size,
