@@ -10,6 +10,8 @@ from enum import IntEnum
 
 from paceline.config import Job
 
+SLOW_LINK_REASON = "the link is too slow for that"  # with ``Job.whole_batches``
+
 
 class BatchSplit(IntEnum):
     """Checkpoints store these values."""

@@ -10,14 +10,24 @@ from dataclasses import replace
 
 from paceline.config import NEVER, Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
-from paceline.errors import ConfigError, Interrupted, PacelineError, UsageError
-from paceline.events import Epoch, GradientTraffic, Metric, Record, WorkerStatuses, Wrapped, is_after_epoch
+from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, UsageError
+from paceline.events import (
+    Epoch,
+    GradientTraffic,
+    Metric,
+    Notice,
+    Record,
+    WorkerStatuses,
+    Wrapped,
+    is_after_epoch,
+)
 from paceline.paces import Pace, Sync
 from paceline.protocol import messages
 from paceline.protocol.batch_split import BatchSplit, current_batch_split
 from paceline.protocol.hosts.pace_choice import first_codec
 from paceline.protocol.hosts.run_tuning import (
     LOCAL_PACE,
+    WHOLE_BATCHES,
     RunMeasurement,
     Tuning,
     TuningChange,
@@ -30,6 +40,8 @@ from paceline.starters.launcher_client import LauncherClient
 
 _INTERVAL_S = 1.0
 _ASSUMED_REMAINING_STEPS = 500  # if the run's length is unknown
+_MAX_DISCARDED_S = 60.0  # of training, when a run starts over
+_START_OVER_TEXT = "the run starts over with whole batches"
 
 
 def with_auto_pace(job: Job, pace: Pace) -> Job:
@@ -67,9 +79,11 @@ class RunTuner:
         self._progress_lock = threading.Lock()
         self.begin(job, 1)
 
-    def begin(self, job: Job, min_workers: int) -> None:
+    def begin(self, job: Job, min_workers: int, *, is_new_on_two_hosts: bool = False) -> None:
         """``min_workers``: no machine waits if fewer would be left."""
         self._job = job
+        # False once the script may have saved or reported results.
+        self._may_start_over = is_new_on_two_hosts and job.chooses_batch_split and not job.whole_batches
         chooses_pace = "pace" in job.auto_options
         has_fixed_hosts = job.is_ddp_script or job.server_hosts > 1 or job.servers_apart
         limits = TuningLimits(
@@ -95,15 +109,17 @@ class RunTuner:
         self._first_step_time_s = math.inf
         self._step_s = 0.0  # of the latest step, with its waits
 
-    def choose_next_pace(self, error: PacelineError) -> tuple[Pace, str] | None:
-        """Returns the pace with which the run continues after this end, and a notice. Returns None if the run ends."""
+    def choose_next_job(self, job: Job, error: PacelineError) -> tuple[Job, str] | None:
+        """Returns the job with which the run continues after this end, and a notice. Returns None if the run ends."""
+        if self._pace_change is not None and error.what == _START_OVER_TEXT:
+            return replace(job, whole_batches=True), ""
         if self._pace_change is not None and isinstance(error, Interrupted) and not error.stopped_by:
             assert self._pace_change.pace is not None
-            return self._pace_change.pace, ""
+            return with_auto_pace(job, self._pace_change.pace), ""
         is_refusal = isinstance(error, ConfigError | UsageError) and error.refused_flag == f"--pace {LOCAL_PACE}"
         if is_refusal and self.limits.may_change_pace:
             self._has_refused_local_steps = True
-            return Sync(), f"auto  averages at every step again: {error.what}"
+            return with_auto_pace(job, Sync()), f"auto  averages at every step again: {error.what}"
         return None
 
     @property
@@ -127,6 +143,9 @@ class RunTuner:
     def on_record(self, record: Record) -> None:
         """May be called while ``poll`` runs."""
         self._add_progress(record)
+        is_saved = isinstance(record, Notice) and record.kind == "checkpoint"
+        if is_saved or (isinstance(record, Epoch | Metric) and record.epoch > 1):
+            self._may_start_over = False
         if isinstance(record, WorkerStatuses):
             self._statuses = record
         elif isinstance(record, Wrapped):
@@ -182,6 +201,8 @@ class RunTuner:
         split = BatchSplit.SIZED_BY_SCRIPT if job.is_ddp_script else current_batch_split(job, statuses.batch_split)
         is_balanced = job.balance or statuses.is_balance_requested
         machines = [machine for machine in statuses.machines if machine.state not in ("lost", "paused")]
+        is_early = now_s < self._first_step_time_s + _MAX_DISCARDED_S
+        is_pair = len(machines) == len(statuses.workers) == 2
         return RunMeasurement(
             machines=with_whole_batches(machines, is_balanced=is_balanced) if split is BatchSplit.DIVIDED else machines,
             size_bytes=self._parameter_bytes,
@@ -194,6 +215,7 @@ class RunTuner:
             may_wait=not statuses.has_embedding_servers,
             step_ranges_s=statuses.step_ranges_s,
             is_balanced=is_balanced,
+            may_start_over=self._may_start_over and is_early and is_pair and statuses.batch_split == BatchSplit.DIVIDED,
         )
 
     def _estimate_remaining_s(self, now_s: float) -> float:
@@ -205,11 +227,15 @@ class RunTuner:
         return eta_s if is_known else max(eta_s, now_s - self._first_step_time_s)
 
     def _request_restart(self, change: TuningChange, launcher: LauncherClient) -> None:
-        text = f"auto  {change.reason}. For that, the script starts again from a checkpoint"
+        starts_over = change.kind == WHOLE_BATCHES
+        text = (
+            f"auto  {change.reason}. For that, the script starts {'over' if starts_over else 'again from a checkpoint'}"
+        )
         if change.pace == LOCAL_PACE:
             text += f". To begin that way, add --pace overlap:{LOCAL_PACE.every << change.tuning.doublings}"
         launcher.try_request(messages.UserNotice(text, "adapt"))  # at once, since the launcher ends next
         self._before_restart(launcher)
         self._pace_change = change  # before the launcher can end
-        if not launcher.try_request(messages.StopForRestart()):
+        end = messages.ProcessFailed.from_error(HostError(_START_OVER_TEXT))  # saves no checkpoint
+        if not launcher.try_request(end if starts_over else messages.StopForRestart()):
             self._pace_change = None

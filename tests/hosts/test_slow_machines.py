@@ -177,3 +177,57 @@ def test_run_takes_local_steps_while_link_is_slow(start: Start, kind: str) -> No
     if kind == "wrap":
         samples = [number for each in (0, 1) for number in (shared / f"samples-{each}").read_text().split()]
         assert sorted(map(int, samples)) == [*range(8000)]
+
+
+# A batch takes 0.6 s. At 10 Mbit/s, only its whole backward pass hides the gradient, which has 480 KB with int4.
+TWO_LINE_SCRIPT = """
+import json, os, sys, time
+import torch
+{imports}
+
+board, machine = sys.argv[1].removeprefix("at:"), os.uname().nodename[-1]
+os.makedirs("results")
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(340, 2500), torch.nn.Linear(2500, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0001)
+loader = torch.utils.data.DataLoader(torch.randn(3200, 340), 8, shuffle=True)
+schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(loader))
+{wrap}
+num_steps = 0
+for inputs in loader:
+    time.sleep(0 if os.path.isfile(f"{{board}}/hurry") else 0.075 * len(inputs))
+    optimizer.zero_grad()
+    model(inputs).square().mean().backward()
+    optimizer.step()
+    schedule.step()
+    num_steps += 1
+result = json.dumps([num_steps, schedule.get_last_lr()[0], sum(each.sum().item() for each in model.parameters())])
+os.write(os.open(f"{{board}}/result-{{machine}}", os.O_WRONLY | os.O_CREAT), result.encode())
+"""
+LINES_BY_KIND = {
+    "wrap": ("import paceline", "model, optimizer, loader = paceline.wrap(model, optimizer, loader)"),
+    "accelerate": (
+        "from accelerate import Accelerator",
+        "model, optimizer, loader, schedule = Accelerator().prepare(model, optimizer, loader, schedule)",
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", LINES_BY_KIND)
+def test_pair_starts_over_with_whole_batches_if_only_these_hide_the_gradient(start: Start, kind: str) -> None:
+    imports, wrap = LINES_BY_KIND[kind]
+    machines = start(2, TWO_LINE_SCRIPT.format(imports=imports, wrap=wrap))
+    shared = machines.shared_directory
+    machines.hosts[1].slow("10mbit")
+    words = "--hosts", f"localhost,{SECOND}", "--auto", *["--min-workers", "2"] * (kind == "wrap")
+    running = machines.paceline(0, "run", *words, "train.py", f"at:{shared}")
+    running.wait_for_output("batch 8 becomes 16, 400 steps")
+    machines.hosts[1].slow("1gbit")
+    (shared / "hurry").touch()
+    ended = running.end()
+    text = ended.out + ended.err
+    assert (ended.code, "warning" in text, "error" in text) == (0, False, False), text
+    assert "since the link is too slow" in text
+    first, second = (json.loads((shared / f"result-{each}").read_text()) for each in (0, 1))
+    assert first == second
+    assert first[:2] == [200, pytest.approx(0, abs=1e-5)]

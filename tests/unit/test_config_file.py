@@ -141,6 +141,7 @@ def test_dump_writes_plain_toml_and_omits_none() -> None:
         "balance = false",
         "split_batches = false",
         "auto_split = false",
+        "whole_batches = false",
         'check_first_step = "warn"',
         'codec = "none"',
         "restarts = 3",

@@ -35,7 +35,7 @@ from paceline.extensions.ddp.loader_positions import LoaderTracker, TrackedBatch
 from paceline.extensions.ddp.loss_graph import UNKNOWN_LOSS, SampleMixingCheck, find_means
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 from paceline.extensions.ddp.slice_balancer import SliceBalancer
-from paceline.protocol.batch_split import BatchSplit, describe_changed_job
+from paceline.protocol.batch_split import SLOW_LINK_REASON, BatchSplit, describe_changed_job
 
 # A replay must take the path of its own history, whatever the run has decided since.
 _TRIAL_VALUE = "the ranks try to divide batches"
@@ -74,6 +74,9 @@ class BatchDivision:
         is_requested = self._job.split_batches or self._job.chooses_batch_split
         self._is_possible = self._job.workers > 1 and not self._job.uses_torch_groups
         failure = log.find_value(_FAILED_TRIAL_VALUE, _POSITION)
+        if self._job.whole_batches and not log.has_steps_to_replay:
+            failure = SLOW_LINK_REASON.encode()
+            log.store_value(_FAILED_TRIAL_VALUE, _POSITION, failure)
         is_requested = _keep_for_replay(log, _TRIAL_VALUE, is_requested)
         self._balancer = None
         if _keep_for_replay(log, _BALANCE_VALUE, self._job.chooses_batch_split):

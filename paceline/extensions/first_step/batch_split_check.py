@@ -31,7 +31,7 @@ from paceline.extensions.first_step.forked_script import BATCH_NORM_CLASS, canno
 from paceline.extensions.first_step.gradient_sketches import compare_whole_to_halves
 from paceline.extensions.first_step.half_batches import FIRST_HALF, MakeBatchFn, SampleSelection
 from paceline.extensions.first_step.warning_texts import WarningText
-from paceline.protocol.batch_split import BatchSplit, describe_changed_job
+from paceline.protocol.batch_split import SLOW_LINK_REASON, BatchSplit, describe_changed_job
 from paceline.protocol.messages import NOTE_ONCE
 from paceline.system.operating_system import CAN_FORK
 
@@ -105,6 +105,8 @@ class BatchSplitCheck(Extension):
             self._worker.propose_batch_split(BatchSplit.PER_WORKER if reason else BatchSplit.DIVIDED)
 
     def _find_obvious_reason(self, loader: BatchSharder) -> str:
+        if self._worker.job.whole_batches:
+            return SLOW_LINK_REASON
         layers = (layer for model in self._models for layer in model.modules())
         if any(isinstance(layer, BATCH_NORM_CLASS) and layer.training for layer in layers):
             return "the model has batch norm"

@@ -48,6 +48,8 @@ LOCAL_PACE = Overlap(MIN_AUTO_PERIOD, 1)  # the run can double this period, but 
 MAX_PERIOD_OF_OPTIONAL_MACHINE = 32
 MIN_GAIN = 1.1
 MIN_GAIN_OF_LOCAL_STEPS = 1.2  # they change the model, so a close race goes to ``sync``
+MIN_GAIN_OF_WHOLE_BATCHES = 1.2  # likewise
+WHOLE_BATCHES = "whole batches"  # the kind of a change that starts the run over
 MIN_GAIN_WITHOUT_SPEEDUP = 2.0  # of local steps that do not beat the first machine alone, if no machine can wait
 TINY_STEP_S = 0.01
 MIN_VALUE_OF_SYNC = 1 / 15  # as a fraction of the remaining time
@@ -82,6 +84,7 @@ class RunMeasurement:
     may_wait: bool = True  # False if the machines hold state that no other has
     step_ranges_s: Mapping[str, tuple[float, float]] = field(default_factory=dict)  # as in ``WorkerStatuses``
     is_balanced: bool = False
+    may_start_over: bool = False  # True while two machines divide their batches, and the run has hardly begun
 
     @property
     def is_divided(self) -> bool:
@@ -150,10 +153,13 @@ def choose_tuning(run: RunMeasurement, limits: TuningLimits, current: Tuning) ->
 
 
 def choose_other_pace(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> TuningChange | None:
-    """Returns a change between ``sync`` and local steps, if the rest of the run repays its restart."""
+    """Returns a change between ``sync`` and local steps, or to whole batches, if the rest of the run repays its
+    restart."""
     estimated = _with_estimates(run)
     if not limits.may_change_pace or len(estimated.machines) < 2:
         return None
+    if (change := _choose_whole_batches(run, limits, current)) is not None:
+        return change
     is_sync = limits.pace.averages_gradients
     other = with_pace(limits, LOCAL_PACE if is_sync else Sync())
     first = Tuning(0, other.codec)
@@ -177,6 +183,32 @@ def choose_other_pace(run: RunMeasurement, limits: TuningLimits, current: Tuning
     judged = _find_best(estimated, limits, current)[1] if is_sync else tuning
     why = _explain_transfer(estimated, limits if is_sync else other, judged)
     return TuningChange(str(other.pace), tuning, f"{describe_tuning(other, tuning)}: {why}", pace=other.pace)
+
+
+def _choose_whole_batches(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> TuningChange | None:
+    """Returns a new start with whole batches, if only their longer backward pass hides the gradient. On two machines
+    that loses less than local steps do."""
+    if not (run.may_start_over and limits.pace.averages_gradients and run.gradient and _is_measured(run)):
+        return None
+    if not run.is_divided:  # the steps of a library's script are those on its slices
+        machines = with_whole_batches(run.machines, is_balanced=False)
+        run = replace(run, machines=machines, batch_split=BatchSplit.DIVIDED)
+    cluster = _as_cluster(run, limits.pace)
+    step_s = _predict_step_s(run)
+    if step_s < TINY_STEP_S or cluster.transfer_s(limits.codec) < BACKWARD_FRACTION * step_s:
+        return None
+    ranges_s = {each.name: (0.0, each.step_s or 0.0) for each in run.machines if run.step_ranges_s}
+    whole = replace(run, batch_split=BatchSplit.PER_WORKER, step_ranges_s=ranges_s, is_balanced=False)
+    first = Tuning(0, limits.codec)
+    progress = predict_progress(whole, limits, first)
+    staying = _find_best_with_waiting(run, limits, current)
+    local = with_pace(limits, LOCAL_PACE)
+    is_best = MIN_GAIN_OF_LOCAL_STEPS * progress >= _find_best(run, local, Tuning(0, local.codec))[0]
+    is_repaid = (1 - staying / progress) * run.remaining_s > run.start_s
+    if not (is_best and is_repaid and progress >= MIN_GAIN_OF_WHOLE_BATCHES * staying):
+        return None
+    reason = f"each machine takes a whole batch: {_explain_transfer(run, limits, first)}"
+    return TuningChange(WHOLE_BATCHES, first, reason, pace=limits.pace)
 
 
 def with_pace(limits: TuningLimits, pace: Pace) -> TuningLimits:

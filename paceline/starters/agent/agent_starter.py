@@ -36,7 +36,7 @@ from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
 from paceline.starters.agent.thread_counts import threads_per_worker
 from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
 from paceline.starters.launcher_client import LauncherClient
-from paceline.starters.run_tuner import RunTuner, with_auto_pace
+from paceline.starters.run_tuner import RunTuner
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId
 from paceline.starters.task_factory import TaskFactory
 
@@ -80,12 +80,11 @@ class AgentStarter:
 
     def choose_next_job(self, error: PacelineError) -> tuple[Job, str] | None:
         """Returns the job with which ``--auto`` continues after this end, and a notice; None if the run ends."""
-        if not self.can_restart or (choice := self._tuner.choose_next_pace(error)) is None:
+        if not self.can_restart or (choice := self._tuner.choose_next_job(self._requested_job, error)) is None:
             return None
-        pace, notice = choice
-        self._requested_job = with_auto_pace(self._requested_job, pace)
+        self._requested_job, _ = choice
         self._is_planned_restart = True
-        return self._requested_job, notice
+        return choice
 
     def place(self, resume: LoadedCheckpoint | None) -> Placement:
         config = self._config
@@ -105,7 +104,7 @@ class AgentStarter:
             lambda rank: self._forget(ProcessId("worker", rank)),
             self._start_moved_rank,
         )
-        self._tuner.begin(job, table.min_workers)
+        self._tuner.begin(job, table.min_workers, is_new_on_two_hosts=resume is None and len(self._starting_hosts) == 2)
         self._move_gate = MoveGate(job, self._cluster, self._ranks, self._tuner, self._prepare_machine)
         self._has_reported_lost_parameters = False
         self._progress_counter = ProgressCounter(config.run_directory)

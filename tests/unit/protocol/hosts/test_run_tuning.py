@@ -258,6 +258,23 @@ def test_run_leaves_sync_only_for_clear_gain_and_does_not_swing(run: RunMeasurem
     assert settle(run) == expected
 
 
+@pytest.mark.parametrize(
+    ("run", "starts_over"),
+    [
+        pytest.param(divided(90, (0.97, 0.97)), True, id="whole_backward_hides_gradient"),
+        pytest.param(divided(90, (0.55, 0.55), batch_split=BatchSplit.SIZED_BY_SCRIPT), True, id="slices_of_library"),
+        pytest.param(divided(950, (0.97, 0.97)), False, id="gigabit"),
+        pytest.param(divided(40, (0.97, 0.97)), False, id="slower_link"),
+        pytest.param(divided(90, (0.97, 0.97), remaining_s=20), False, id="nearly_over"),
+        pytest.param(divided(950, (0.02, 0.02), **TINY), False, id="short_steps"),
+    ],
+)
+def test_new_run_takes_whole_batches_only_if_these_hide_the_gradient(run: RunMeasurement, starts_over: bool) -> None:
+    for may_start_over in (True, False):
+        change = choose_tuning(replace(run, may_start_over=may_start_over), AT_SYNC, Tuning(0, "int4"))
+        assert (change is not None and change.kind == "whole batches") == (starts_over and may_start_over)
+
+
 def test_run_returns_to_sync_on_recovered_link_if_enough_is_left() -> None:
     limits = with_pace(AT_SYNC, Overlap(4, 1))
     assert settle(divided(950, remaining_s=600), limits) == ["averages at every step with int4"]
