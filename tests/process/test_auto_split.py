@@ -190,3 +190,11 @@ def test_script_that_sizes_batches_for_the_workers_is_left_alone(runner: Runner)
     assert "lr_scale" not in ended.err
     assert ended.err.count("the script reads run.num_workers") == 1
     assert len(read_slices(runner)[0][2]) == 6
+
+
+def test_schedule_of_a_configured_length_ends_with_whole_batches(runner: Runner) -> None:
+    prepare(runner, ())
+    script = SCRIPT.replace(f"total = {EPOCHS} * len(loader)", 'config = {"steps": 120}')
+    ended = runner.run(script.replace("/ total", '/ config["steps"]'), "--auto", "--pace", "sync", args=["batch norm"])
+    assert (ended.code, "warning" in ended.err) == (0, False), ended.err
+    assert read_result(runner)["rate"] == pytest.approx(0, abs=2e-4)

@@ -38,7 +38,8 @@ class UndividedScheduleFinder:
         self._length = length_or_none(loader)
         self._is_wrapped_length_undivided = is_wrapped_length_undivided
         self._newest_id_before_wrap = schedulers.newest_scheduler_id()
-        self._has_counted_steps = _counts_steps(_iter_earlier_length_calls(loader))
+        # ``--auto`` follows the job of one process, whose schedule counts all batches however the script has sized it.
+        self._has_counted_steps = is_wrapped_length_undivided or _counts_steps(_iter_earlier_length_calls(loader))
         self._undivided_calls: set[LengthCall] | None = None  # None before the first training loop
         self._judged = schedulers.SchedulerMap[None]()  # each scheduler counts only at its first loop
         self._is_undivided = False
@@ -49,7 +50,6 @@ class UndividedScheduleFinder:
         another way."""
         if self._undivided_calls is None:
             self._undivided_calls = set(calls or ()) if self._is_wrapped_length_undivided else set()
-            self._has_counted_steps |= _counts_steps(self._undivided_calls)
         new = [scheduler for scheduler in found if scheduler not in self._judged]
         if new and self._length:
             self._judged.update((scheduler, None) for scheduler in new)

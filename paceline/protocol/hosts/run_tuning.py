@@ -198,14 +198,15 @@ def _choose_whole_batches(run: RunMeasurement, limits: TuningLimits, current: Tu
     if step_s < TINY_STEP_S or cluster.transfer_s(limits.codec) < BACKWARD_FRACTION * step_s:
         return None
     ranges_s = {each.name: (0.0, each.step_s or 0.0) for each in run.machines if run.step_ranges_s}
-    whole = replace(run, batch_split=BatchSplit.PER_WORKER, step_ranges_s=ranges_s, is_balanced=False)
+    whole = replace(run, batch_split=BatchSplit.PER_WORKER, step_ranges_s=ranges_s, is_balanced=bool(ranges_s))
     first = Tuning(0, limits.codec)
     progress = predict_progress(whole, limits, first)
     staying = _find_best_with_waiting(run, limits, current)
     local = with_pace(limits, LOCAL_PACE)
-    is_best = MIN_GAIN_OF_LOCAL_STEPS * progress >= _find_best(run, local, Tuning(0, local.codec))[0]
+    with_local_steps = _find_best(run, local, Tuning(0, local.codec))[0]
+    needed = max(MIN_GAIN_OF_WHOLE_BATCHES * _find_best(run, limits, current)[0], MIN_GAIN * staying, with_local_steps)
     is_repaid = (1 - staying / progress) * run.remaining_s > run.start_s
-    if not (is_best and is_repaid and progress >= MIN_GAIN_OF_WHOLE_BATCHES * staying):
+    if progress < needed or not is_repaid:
         return None
     reason = f"each machine takes a whole batch: {_explain_transfer(run, limits, first)}"
     return TuningChange(WHOLE_BATCHES, first, reason, pace=limits.pace)
