@@ -149,6 +149,7 @@ class RunTuner:
         if isinstance(record, WorkerStatuses):
             self._statuses = record
         elif isinstance(record, Wrapped):
+            self._may_start_over &= "Adam" in record.optimizer  # SGD loses less with local steps
             if self._job.is_ddp_script and self._parameter_bytes:
                 # Two optimizers may double at different averages, and a replay needs periods that end together.
                 self._policy.limits = replace(self._policy.limits, may_double=False)

@@ -189,7 +189,7 @@ board, machine = sys.argv[1].removeprefix("at:"), os.uname().nodename[-1]
 os.makedirs("results")
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(340, 2500), torch.nn.Linear(2500, 1))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.0001)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.001)
 loader = torch.utils.data.DataLoader(torch.randn(3200, 340), 8, shuffle=True)
 schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(loader))
 {wrap}

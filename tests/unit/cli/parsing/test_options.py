@@ -87,6 +87,7 @@ def test_every_option_has_environment_variable() -> None:
         "step_times": "0.1,0.2",
         "keep_choosing": "pace",
         "auto_split": "1",
+        "whole_batches": "1",
         "run_dir": "elsewhere",
         "engine": "ray",
         "hosts": "localhost,10.0.0.7",  # without effect here
@@ -144,6 +145,7 @@ def test_every_option_has_environment_variable() -> None:
         step_times="0.1,0.2",
         keep_choosing="pace",
         auto_split=True,
+        whole_batches=True,
         clip=0.5,
         restarts=5,
         min_workers=2,
