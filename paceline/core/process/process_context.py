@@ -60,7 +60,8 @@ class ProcessContext:
 
     @property
     def batch_split(self) -> BatchSplit:
-        return current_batch_split(self.job, self.run_state.batch_split[0])
+        decided = self.run_state.batch_split[0] if self.job.chooses_batch_split else BatchSplit.UNDECIDED
+        return current_batch_split(self.job, decided)
 
     def notify_waiters(self) -> None:
         """Wakes the processes that wait for this worker, or for any worker, to change shared state.
