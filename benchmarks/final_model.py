@@ -50,7 +50,7 @@ ROWS = {
     "four-1gbit": Row((1, 1, 1, 1), 1e9, 0.90),
 }
 _TARGET_BY_CELL = {("lora", "two-100mbit"): 0.97}
-# With batch norm, batches stay equal. A machine of half the speed then adds nothing, and is rightly paused.
+# Batch norm rules out load balancing, so a machine of half the speed gives no speed-up, and --auto may pause it.
 _MAY_PAUSE_CELL = ("cnn", "unequal-100mbit")
 _FRACTIONS = (0.5, 0.75, 1.0)  # of the samples, for one machine
 _NUM_TUNING_SEEDS = 3

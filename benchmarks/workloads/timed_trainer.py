@@ -44,7 +44,7 @@ def main(directory: Path) -> None:
             start_s = time.thread_time()
             loss = model(inputs["rows"])
             after_backward = partial(self.end_batch, len(inputs["rows"]), start_s)
-            # An own ``training_step`` would keep paceline from dividing the batches.
+            # Overriding ``training_step`` would keep paceline from dividing the batches.
             loss.register_hook(lambda _: torch.autograd.Variable._execution_engine.queue_callback(after_backward))
             return loss
 

@@ -108,7 +108,7 @@ def choose_scaling(
     power = min(num_workers, _MAX_MOMENTUM_POWER[family])
     if family is OptimizerFamily.SGD:
         return StepScaling(gain, power, is_measured=True)
-    # At the low rates of fine-tuning, the updates agree and the gain is 1, yet fewer steps cover less distance.
+    # At a low learning rate, the measured gain is near 1. The run still has fewer steps, so the factor has a minimum.
     lowest = math.sqrt(power)
     if is_divided:  # each worker's Adam divides by the size of its own gradients, which are noisier than a batch's
         return StepScaling(math.sqrt(max(gain, lowest)), keeps_weight_decay=True, is_measured=True)

@@ -110,7 +110,7 @@ class RunTuner:
         self._step_s = 0.0  # of the latest step, with its waits
 
     def choose_next_job(self, job: Job, error: PacelineError) -> tuple[Job, str] | None:
-        """Returns the job with which the run continues after this end, and a notice. Returns None if the run ends."""
+        """Returns the job to restart with after ``error``, and a notice for the user; None if the error is final."""
         if self._pace_change is not None and error.what == _START_OVER_TEXT:
             return replace(job, whole_batches=True), ""
         if self._pace_change is not None and isinstance(error, Interrupted) and not error.stopped_by:

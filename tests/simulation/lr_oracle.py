@@ -61,7 +61,7 @@ class SchedulerOracle:
             # The script does not show what it would do about a part of an interval, so that may count or not.
             least = sum(length // plan.interval for length in lengths)
             if self._claims.kills and plan.pace.averages_parameters and plan.pace.is_synchronous:
-                # Until a death is known, the position is that of the furthest worker's local steps. It never falls.
+                # Until a dead worker is detected, the scheduler follows the fastest worker, and is not rewound later.
                 lengths = [max(length, min(plan.pace.local_steps, plan.batch_limit)) for length in lengths]
             most = lead + sum(-(-length // plan.interval) for length in lengths)
             assert least <= count <= most, f"worker {rank} begins epoch {epoch} at count {count}, not {least} to {most}"

@@ -77,9 +77,9 @@ class BatchDivision:
         if self._job.whole_batches and not log.has_steps_to_replay:
             failure = SLOW_LINK_REASON.encode()
             log.store_value(_FAILED_TRIAL_VALUE, _POSITION, failure)
-        is_requested = _keep_for_replay(log, _TRIAL_VALUE, is_requested)
+        is_requested = _record_or_replay_flag(log, _TRIAL_VALUE, is_requested)
         self._balancer = None
-        if _keep_for_replay(log, _BALANCE_VALUE, self._job.chooses_batch_split):
+        if _record_or_replay_flag(log, _BALANCE_VALUE, self._job.chooses_batch_split):
             self._balancer = SliceBalancer(log, self._show_note)
         self._is_requested = is_requested and self._is_possible
         self._is_wanted = self._is_requested and failure is None
@@ -189,7 +189,7 @@ class BatchDivision:
         if self._check is not None:  # of an evaluation without ``no_grad``
             self._check.close()
         sampler = find_divided_sampler(self._loaders.latest_loader)
-        self._check = SampleMixingCheck(models, sampler.even_size) if isinstance(sampler, SlicedBatches) else None
+        self._check = SampleMixingCheck(models, sampler.even_slice_size) if isinstance(sampler, SlicedBatches) else None
 
     def before_step(self) -> None:
         if not self._log.num_steps:  # decides for a script that has not called ``Tensor.backward``
@@ -198,7 +198,7 @@ class BatchDivision:
             self._balancer.before_step(*sliced)
 
     def _find_sliced_iteration(self) -> tuple[TrackedBatches, SlicedBatches] | None:
-        """Returns the current pass over the training loader, if its slices can change."""
+        """Returns the training loader's iterator and sampler; None if their slices cannot be resized."""
         batches = self._loaders.latest_batches
         if not self.is_divided or type(batches) is not TrackedBatches or self._loaders.is_read_by_thread:
             return None
@@ -255,7 +255,7 @@ class BatchDivision:
             if not (reason or self._log.has_steps_to_replay):
                 with self.pause_averaging():
                     reason = check.find_mixing(loss, means)
-            return reason, any(mean.count != self._sampler.even_size for mean in means)
+            return reason, any(mean.count != self._sampler.even_slice_size for mean in means)
         finally:
             check.close()
 
@@ -309,7 +309,7 @@ class BatchDivision:
         means = find_means(loss.grad_fn) if needs_counts or self.is_token_sum else []
         if self.is_token_sum and (means is None or any(mean.is_divided_later for mean in means)):
             return self.batch_weight
-        weight = self._job.workers * sampler.even_size / sampler.batch_size
+        weight = self._job.workers * sampler.even_slice_size / sampler.batch_size
         if not needs_counts:
             return weight
         totals = self.sum_over_ranks([mean.count for mean in means or ()])
@@ -336,8 +336,8 @@ class BatchDivision:
         return msgspec.msgpack.decode(result, type=list[float])
 
 
-def _keep_for_replay(log: ReplayLog, name: str, is_set: bool) -> bool:
-    """Returns ``is_set``, or in a replay the value that it had the first time."""
+def _record_or_replay_flag(log: ReplayLog, name: str, is_set: bool) -> bool:
+    """Records a flag in the replay log and returns it. A replay returns the recorded flag instead."""
     if log.has_steps_to_replay:
         return log.find_value(name, _POSITION) is not None
     if is_set:

@@ -73,7 +73,7 @@ class LibraryDivider:
         return original(scheduler, *args, **options)
 
     def _gather_slices(self, original: _Original, values: Any) -> Any:
-        """Accelerate gathers only tensors of equal length, which those of balanced slices are not."""
+        """Pads the ranks' tensors for Accelerate's all-gather, which needs equal lengths, and removes the padding."""
 
         def gather(tensor: torch.Tensor) -> torch.Tensor:
             if not tensor.dim():

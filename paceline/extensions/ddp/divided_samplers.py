@@ -13,6 +13,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.core.data.load_balancing import WorkerBatchSizes
+from paceline.core.data.split_batches import even_slice_sizes
 
 # These classes draw their order from torch's generators alone, and know nothing of ranks.
 _KNOWN_PACKAGES = ("torch", "accelerate", "transformers", "sentence_transformers")
@@ -58,26 +59,25 @@ class SlicedBatches(DividedSampler):
     gradients is right with the weights of any other batch."""
 
     @property
-    def even_size(self) -> int:
+    def even_slice_size(self) -> int:
         """The size of this rank's slice, until the slices are balanced."""
-        return self.sizes_of_batch(0, ())[self.process_index]
+        return self.slice_sizes(0, ())[self.process_index]
 
-    def sizes_of_batch(self, index: int, changes: Sequence[SliceChange]) -> WorkerBatchSizes:
-        bounds = (rank * self.batch_size // self.num_processes for rank in range(self.num_processes + 1))
-        even = tuple(stop - start for start, stop in itertools.pairwise(bounds))
+    def slice_sizes(self, index: int, changes: Sequence[SliceChange]) -> WorkerBatchSizes:
+        even = even_slice_sizes(self.batch_size, self.num_processes)
         return next((sizes for first, sizes in reversed(changes) if first <= index), even)
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self.iterate(())
 
     def iterate(self, changes: Sequence[SliceChange]) -> Iterator[list[Any]]:
-        """``changes`` may grow meanwhile."""
+        """Yields this rank's slice of each batch. The caller may append to ``changes`` during the iteration."""
 
-        def cut(index: int, batch: list[Any]) -> list[Any]:
-            *earlier, own = self.sizes_of_batch(index, changes)[: self.process_index + 1]
+        def select_slice(index: int, batch: list[Any]) -> list[Any]:
+            *earlier, own = self.slice_sizes(index, changes)[: self.process_index + 1]
             return batch[sum(earlier) :][:own] if len(batch) == self.batch_size else batch
 
-        return itertools.starmap(cut, enumerate(self.batch_sampler))
+        return itertools.starmap(select_slice, enumerate(self.batch_sampler))
 
     def share_of_last_batch(self, *, is_last_step: bool) -> float:
         is_short = is_last_step and len(self.batch_sampler.sampler) < len(self) * self.batch_size

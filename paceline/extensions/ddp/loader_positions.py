@@ -161,8 +161,8 @@ class TrackedBatches:
             vars(loader)[name] = original
 
     @property
-    def num_drawn(self) -> int:
-        """The number of batches whose indices the loader has drawn, including those that it prefetches."""
+    def num_sampled_batches(self) -> int:
+        """The number of batches that the sampler has yielded, including prefetched ones."""
         return self._indices.recent_indices[-1][0]
 
     def checked_position(self) -> LoaderPosition:

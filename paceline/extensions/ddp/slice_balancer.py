@@ -42,34 +42,34 @@ class SliceBalancer:
 
     def before_forward(self) -> None:
         if self._forward_start_s is None:
-            self._forward_start_s = self._busy_time_s()
+            self._forward_start_s = self._clock_without_waits_s()
 
     def before_backward(self, loss: Tensor, batches: TrackedBatches, sampler: SlicedBatches) -> None:
         start_s, self._forward_start_s = self._forward_start_s, None
         if start_s is not None and not self._log.is_replaying:
             loss.detach().cpu()  # waits for a GPU
-            sizes = sampler.sizes_of_batch(batches.position.num_batches - 1, batches.position.slice_changes)
-            forward_s = self._busy_time_s() - start_s
+            sizes = sampler.slice_sizes(batches.position.num_batches - 1, batches.position.slice_changes)
+            forward_s = self._clock_without_waits_s() - start_s
             cost = self._estimator.add_step_time(forward_s, sizes[sampler.process_index], time.monotonic())
             self._cost = cost or self._cost
 
-    def _busy_time_s(self) -> float:
+    def _clock_without_waits_s(self) -> float:
         return time.monotonic() - self._log.collective_wait_s
 
     def before_step(self, batches: TrackedBatches, sampler: SlicedBatches) -> None:
-        """A collective, in some steps."""
+        """Every REBALANCE_INTERVAL batches, all-gathers the ranks' speeds and resizes the slices. All ranks call it."""
         position = batches.position
         if position.num_batches < position.next_balance_batch:
             return
         position.next_balance_batch = position.num_batches + REBALANCE_INTERVAL
-        own = msgspec.msgpack.encode((batches.num_drawn, self._cost))
+        own = msgspec.msgpack.encode((batches.num_sampled_batches, self._cost))
         parts = msgspec.msgpack.decode(self._log.collective(_SPEEDS_CALL, own, msgspec.msgpack.encode))
         reports = [msgspec.msgpack.decode(part, type=_Report) for part in parts]
-        first = max(num_drawn for num_drawn, _ in reports)
+        first = max(num_sampled_batches for num_sampled_batches, _ in reports)
         costs = [cost for _, cost in reports if cost is not None]
         if len(costs) < len(reports) or first >= len(sampler):
             return
-        sizes = sampler.sizes_of_batch(first, position.slice_changes)
+        sizes = sampler.slice_sizes(first, position.slice_changes)
         better = balance_batch_sizes(sampler.batch_size, costs)
         if predicted_step_time_s(sizes, costs) > MIN_SPEEDUP * predicted_step_time_s(better, costs):
             position.slice_changes.append((first, better))
