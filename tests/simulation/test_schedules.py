@@ -178,4 +178,4 @@ def test_schedules_cover_rare_events() -> None:
 )
 def test_protocol_mutant_is_caught(name: str) -> None:
     mutant = next(one for one in mutants() if one.name == name)
-    assert try_on_schedules(mutant, seeds=300), f"{name}: nothing was seen in 300 schedules"
+    assert try_on_schedules(mutant), f"{name}: no schedule has caught it"
