@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 
+from paceline.hosts.files.withheld_links import find_withheld_links
 from paceline.protocol.drives import without_drive
-from paceline.protocol.hosts.file_plan import CopyTime, FilePlan, FileStatus, is_normalized, is_within
+from paceline.protocol.hosts.file_plan import CopyTime, FilePlan, FileStatus, PathRole, is_normalized, is_within
 from paceline.system.file_clock import change_time_ns
 from paceline.system.paths import is_valid_name, join_path, realpath
 
 UNLIMITED_DEPTH = 100
+_TOKEN = re.compile(rb"hf_\S{20,}")  # Hugging Face's
+_MAX_TOKEN_BYTES = 4096
 
 
 def walk_files(
@@ -43,15 +48,33 @@ def is_valid_path(path: str) -> bool:
 
 
 def decide_copy_time(plan: FilePlan, path: str) -> CopyTime:
-    return plan.decide_copy_time(path, realpath(path), is_directory=os.path.isdir(path))
+    real_path = realpath(path)
+    copy_time = plan.decide_copy_time(path, real_path, is_directory=os.path.isdir(path))
+    return CopyTime.NEVER if copy_time is CopyTime.NEVER or _is_private(plan, path, real_path) else copy_time
 
 
 def is_withheld(plan: FilePlan, path: str) -> bool:
-    return plan.is_withheld(path, realpath(path), is_directory=os.path.isdir(path))
+    real_path = realpath(path)
+    return plan.is_withheld(path, real_path, is_directory=os.path.isdir(path)) or _is_private(plan, path, real_path)
 
 
-def is_python_environment(directory: str) -> bool:
-    return any(os.path.exists(f"{directory}/{name}") for name in ("pyvenv.cfg", "conda-meta"))
+def _is_private(plan: FilePlan, path: str, real_path: str) -> bool:
+    """True for a file that holds a token, or that the plan withholds under another name."""
+    if plan.role_by_path.get(path) is PathRole.INCLUDED or path.endswith(".py"):
+        return False
+    if plan.may_move_token and _is_token_file(path):
+        return True
+    # Two repositories of Hugging Face's cache may share a blob, such as a tokenizer.
+    is_in_repository = "/snapshots/" in path and is_within(path, plan.roots["hub"])
+    is_wanted = is_in_repository or plan.find_role(path) is PathRole.INCLUDED
+    return not is_wanted and find_withheld_links(plan.private_patterns).leads_to(real_path)
+
+
+def _is_token_file(path: str) -> bool:
+    with suppress(OSError):
+        if os.path.isfile(path) and os.path.getsize(path) < _MAX_TOKEN_BYTES:
+            return _TOKEN.fullmatch(Path(path).read_bytes().strip()) is not None
+    return False
 
 
 def _is_link_to_parent(path: str) -> bool:

@@ -24,6 +24,7 @@ from paceline.errors import format_names, format_warning
 from paceline.events import RunInfo
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, decide_copy_time, is_withheld, walk_files
 from paceline.hosts.files.listed_paths import add_listed_paths
+from paceline.hosts.files.withheld_links import find_withheld_links
 from paceline.protocol.drives import is_absolute
 from paceline.protocol.hosts.file_plan import (
     CACHE_ROOTS,
@@ -52,9 +53,9 @@ def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) ->
     roots = find_roots()
     source = _parse_source(snapshot)
     project = [roots["work"], _local_path(snapshot, os.path.dirname(snapshot.script) or ".")]
-    excluded = [*_list_excluded_patterns(job)]
-    excluded += map(_absolute_pattern, source.find_assigned_strings("HF_TOKEN_PATH"))
-    excluded += [*filter(os.path.exists, map(realpath, excluded))]
+    private = [*_list_excluded_patterns(job), *map(_absolute_pattern, source.find_assigned_strings("HF_TOKEN_PATH"))]
+    excluded = [*private, *filter(os.path.exists, map(realpath, private))]
+    find_withheld_links.cache_clear()
     excluded.append(f"{glob.escape(abspath(job.run_dir))}/*/{AGENTS_DIRECTORY}")  # it has a job key
     excluded += [f"{glob.escape(roots['datasets'])}/*.{suffix}" for suffix in ("lock", "incomplete")]
     has_shared_data = not job.has_data_per_host
@@ -63,6 +64,7 @@ def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) ->
     else:
         directories = [roots["hub"], roots["torch"]]
         excluded.append(f"{glob.escape(roots['hub'])}/datasets--*")
+        private.append(excluded[-1])
     plan = FilePlan(
         roots,
         {},
@@ -70,6 +72,8 @@ def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) ->
         tuple(dict.fromkeys(excluded)),
         has_shared_data,
         ignores_case=not HAS_CASE_SENSITIVE_NAMES,
+        private_patterns=tuple(private),
+        may_move_token=any(b"HF_TOKEN_PATH" in content for content in snapshot.contents.values()),
     )
     if plan.has_shared_data or job.engine == "ssh":
         _add_paths_from_script(plan, job, snapshot, source, project)
@@ -90,9 +94,13 @@ def plan_files(job: Job, snapshot: FileSnapshot, modules: Sequence[str] = ()) ->
 def is_withheld_by_job(job: Job, path: str) -> bool:
     """True for a file of the user's that ``--exclude-files`` names, or that holds a token. A pattern such as ``*.txt``
     does not reach into a Python environment in the project."""
-    return is_user_file(path) and is_withheld(
-        FilePlan({}, {}, (), _list_excluded_patterns(job), ignores_case=not HAS_CASE_SENSITIVE_NAMES), path
+    if not is_user_file(path):
+        return False
+    patterns = _list_excluded_patterns(job)
+    plan = FilePlan(
+        find_roots(), {}, (), patterns, ignores_case=not HAS_CASE_SENSITIVE_NAMES, private_patterns=patterns
     )
+    return is_withheld(plan, path)
 
 
 def iter_first_copy(plan: FilePlan) -> Iterator[str]:

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 
-from paceline.hosts.files.file_listing import is_python_environment
+from paceline.hosts.files.file_listing import is_withheld
+from paceline.hosts.files.withheld_links import is_python_environment
 from paceline.protocol.hosts.file_plan import FilePlan, PathRole, is_within, merge_into_directories
 from paceline.system.paths import join_path, realpath
 
@@ -24,7 +25,7 @@ def add_listed_paths(plan: FilePlan) -> None:
     named = [*plan.role_by_path, *plan.directories]
     for path in (*named, *plan.source_paths):
         real_path = realpath(path)
-        if not plan.is_withheld(path, real_path, is_directory=os.path.isdir(path)):
+        if not is_withheld(plan, path):
             is_whole = plan.find_role(path) is PathRole.INCLUDED or bool(plan.find_cache(path))
             plan.listed_paths[real_path] = plan.listed_paths.get(real_path) or is_whole
     path_by_real_path = dict(_iter_links_and_hidden_paths(plan, named))
@@ -55,7 +56,7 @@ def _iter_links_and_hidden_paths(plan: FilePlan, tops: list[str]) -> Iterator[tu
             if not ((is_special or is_directory) and plan.serves_input(path)):
                 continue
             real_path = realpath(entry) if entry.is_symlink() else join_path(real_directory, entry.name)
-            if plan.is_withheld(path, real_path, is_directory=is_directory):
+            if is_withheld(plan, path):
                 continue
             if is_special and os.path.exists(real_path):
                 yield real_path, path

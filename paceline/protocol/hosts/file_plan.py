@@ -1,8 +1,8 @@
 """Decides which of the first machine's files other machines may get, and when. All paths are absolute, and have
 the form of ``system/paths.py``.
 
-``FilePlan.decide_copy_time`` decides this for ``--dry-run``, ``paceline invite``, the first copy and the file
-server. It needs a file's real path, so other machines use the plan's other methods to decide what they ask for.
+``file_listing.decide_copy_time`` decides this for ``--dry-run``, ``paceline invite``, the first copy and the file
+server. It needs the file itself, so other machines use the plan's other methods to decide what they ask for.
 """
 
 from __future__ import annotations
@@ -78,6 +78,8 @@ class FilePlan(msgspec.Struct, frozen=True):
     source_paths: frozenset[str] = frozenset()
     listed_paths: dict[str, bool] = {}
     ignores_case: bool = False  # True if other spellings of a name lead to the same file
+    private_patterns: tuple[str, ...] = ()  # those of ``excluded`` whose files are also withheld under other names
+    may_move_token: bool = False  # True if the script mentions HF_TOKEN_PATH, so that any file may hold the token
 
     def decide_copy_time(self, path: str, real_path: str, *, is_directory: bool = False) -> CopyTime:
         """Returns when other machines get the file. ``real_path`` is ``path`` with all symbolic links resolved."""
@@ -118,11 +120,16 @@ class FilePlan(msgspec.Struct, frozen=True):
         return unicodedata.normalize("NFD", text).casefold() if self.ignores_case else text
 
     def serves_input(self, path: str) -> bool:
-        is_planned = self.find_role(path) is not None or any(
-            is_within(path, directory) and (not is_hidden_below(path, directory) or self.find_cache(directory))
-            for directory in self.directories
-        )
+        is_planned = self.find_role(path) is not None or any(self._serves_in(each, path) for each in self.directories)
         return is_planned and not self.is_excluded(path)
+
+    def _serves_in(self, directory: str, path: str) -> bool:
+        if not is_within(path, directory):
+            return False
+        if directory == self.roots["hub"] and not self.has_shared_data:
+            # Beside its repositories, such as ``models--NAME``, this cache has the blobs of data sets.
+            return path == directory or "--" in path.removeprefix(f"{directory}/").partition("/")[0]
+        return not is_hidden_below(path, directory) or bool(self.find_cache(directory))
 
     def serves_saved_file(self, path: str) -> bool:
         """True if other machines may get ``path`` once a worker has saved it."""

@@ -20,8 +20,8 @@ from pathlib import Path
 import msgspec
 
 from paceline.core.variables.variable_files import VARIABLES_DIRECTORY
-from paceline.hosts.files.file_listing import is_python_environment
 from paceline.hosts.files.result_collector import MODULE_SUFFIXES
+from paceline.hosts.files.withheld_links import is_python_environment
 from paceline.network.files.file_channel import FileChannel
 from paceline.network.files.file_fetching import fetch_bytes, fetch_files
 from paceline.network.files.file_protocol import FileEntry, decode_listing, encode_listing

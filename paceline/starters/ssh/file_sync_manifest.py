@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 
-from paceline.hosts.files.file_listing import is_python_environment
+from paceline.hosts.files.withheld_links import is_python_environment
 from paceline.starters.ssh.ssh_hosts import SYSTEM_PYTHON_PREFIXES
 
 _SITE_DIRECTORY_NAMES = ("site-packages", "dist-packages")  # directories in which every file belongs to a package

@@ -150,6 +150,35 @@ def test_token_stays_wherever_script_puts_it(source, token):
     assert not {token, "alias.txt"} & {*copied_first(f"{source}; read('alias.txt')")}
 
 
+def test_token_stays_if_script_computes_its_path():
+    Path("data/login.txt").write_text("hf_" + "a" * 34 + "\n")
+    assert copied_first("os.environ['HF_TOKEN_PATH'] = find_login(); read('data')") == ["data/a.csv"]
+
+
+@pytest.mark.parametrize("pattern", ["private", "*.pem"])
+def test_excluded_file_stays_under_its_other_names(pattern):
+    create_files("private/hard.pem", "data/target")
+    os.link("private/hard.pem", "data/hard")
+    Path("private/soft.pem").symlink_to("../data/target")
+    Path("private/project.pem").symlink_to("..")
+    Path("data/link").symlink_to("hard")
+    names = ["data/hard", "data/target", "data/link", "data/a.csv"]
+    assert select_served("", names, exclude_files=(pattern,)) == ["data/a.csv"]
+    assert select_served("", names, exclude_files=(pattern,), include_files=("data",)) == names
+
+
+@pytest.mark.parametrize("options", [{"data": "own"}, {"exclude_files": ("../hub/datasets--*",)}])
+def test_shared_blob_of_withheld_data_set_travels_only_as_part_of_model(monkeypatch, options):
+    monkeypatch.setenv("HF_HUB_CACHE", os.path.abspath("../hub"))
+    links = {"datasets--a/snapshots/1/rows": "rows", "datasets--a/snapshots/1/words": "words"}
+    for name, blob in (links | {"models--b/snapshots/1/words": "words"}).items():
+        create_files(f"../hub/blobs/00/{blob}")
+        Path(f"../hub/{name}").parent.mkdir(parents=True, exist_ok=True)
+        Path(f"../hub/{name}").symlink_to(f"../../../blobs/00/{blob}")
+    names = [f"../hub/{name}" for name in (*links, "blobs/00/rows", "blobs/00/words", "models--b/snapshots/1/words")]
+    assert select_served("", names, **options) == names[-1:]
+
+
 def test_other_things_named_token_travel():
     create_files("token/a.txt", "data/token")
     names = ["token", "token/a.txt", "data/token"]
