@@ -21,6 +21,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from statistics import median
+from urllib.parse import SplitResult, urlsplit
 
 import numpy as np
 import psutil
@@ -81,10 +82,10 @@ def _measure_opening(run: Path, rounds: int) -> dict[str, list[float]]:
         for _ in range(rounds):
             browser.get("about:blank")
             started_s = time.monotonic()
-            with _serve(run) as (_, port):
+            with _serve(run) as (_, url):
                 requested_s = time.monotonic()
                 start_s.append(requested_s - started_s)
-                browser.get(f"http://127.0.0.1:{port}/")
+                browser.get(url.geturl())
                 wait_for(browser, "chart('loss')")
                 sample_s.append(time.monotonic() - requested_s)
                 wait_for(browser, "!runs[0].is_preview")
@@ -106,12 +107,12 @@ def _measure_cost(directory: Path, rounds: int) -> dict[str, list[float]]:
                 sys.exit("error: the job has ended before its first step")
             time.sleep(0.1)
         run = written[0].parent
-        with _serve(run) as (server, port):
+        with _serve(run) as (server, url):
             for index in range(rounds):
                 alone = _steps_per_s(run, None) if index % 2 else 0.0
-                _fetch_runs(port)  # reads the steps since the last period, which an open page would have got
+                _fetch_runs(url)  # reads the steps since the last period, which an open page would have got
                 server.cpu_percent()
-                followed = _steps_per_s(run, port)
+                followed = _steps_per_s(run, url)
                 cpu_percents.append(server.cpu_percent())
                 rates.append(alone or _steps_per_s(run, None))
                 ratios.append(followed / rates[-1])
@@ -122,13 +123,13 @@ def _measure_cost(directory: Path, rounds: int) -> dict[str, list[float]]:
     }
 
 
-def _steps_per_s(run: Path, port: int | None) -> float:
-    """Measures one period. With a ``port``, asks that server as an open page does."""
+def _steps_per_s(run: Path, url: SplitResult | None) -> float:
+    """Measures one period. With a ``url``, asks that server as an open page does."""
     first = read_run_directory(run).last_metric
     for _ in range(2):
         time.sleep(_POLL_INTERVAL_S / 2)
-        if port is not None:
-            _fetch_runs(port)
+        if url is not None:
+            _fetch_runs(url)
         time.sleep(_POLL_INTERVAL_S / 2)
     last = read_run_directory(run).last_metric
     assert first is not None
@@ -136,17 +137,17 @@ def _steps_per_s(run: Path, port: int | None) -> float:
     return (last.step - first.step) / (last.time_s - first.time_s)
 
 
-def _fetch_runs(port: int) -> None:
-    with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
-        connection.request("GET", "/runs.json")
+def _fetch_runs(url: SplitResult) -> None:
+    with closing(http.client.HTTPConnection("127.0.0.1", url.port)) as connection:
+        connection.request("GET", f"/runs.json?{url.query}")
         connection.getresponse().read()
 
 
 @contextmanager
-def _serve(run: Path) -> Iterator[tuple[psutil.Process, int]]:
+def _serve(run: Path) -> Iterator[tuple[psutil.Process, SplitResult]]:
     with _start((*_PACELINE, "dashboard", "--port", "0", str(run)), run) as server:
         assert server.stdout is not None
-        yield psutil.Process(server.pid), int(re.findall(r"127\.0\.0\.1:(\d+)/", server.stdout.readline())[0])
+        yield psutil.Process(server.pid), urlsplit(re.findall(r"http://\S+", server.stdout.readline())[0])
 
 
 @contextmanager

@@ -296,7 +296,7 @@ function draw() {
 async function poll() {
   let state = "updates every 2 s";
   try {
-    const text = document.hidden ? runsJson : await (await fetch("runs.json")).text();
+    const text = document.hidden ? runsJson : await (await fetch(`runs.json${location.search}`)).text();
     if (text !== runsJson) {
       [runs, runsJson] = [JSON.parse(text), text];
       draw();

@@ -1,13 +1,18 @@
-"""Serves the dashboard over HTTP on the loopback interface. Requests are read-only and cannot choose a file."""
+"""Serves the dashboard over HTTP on the loopback interface. Requests are read-only and cannot choose a file.
+
+Other users of the machine can reach that interface too, so each request needs the random token of the printed address.
+"""
 
 from __future__ import annotations
 
 import re
+import secrets
 import threading
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
+from urllib.parse import parse_qs
 
 from paceline.report.dashboard_page import DashboardPage
 
@@ -26,7 +31,8 @@ class DashboardServer(ThreadingTCPServer):
         super().__init__(("127.0.0.1", port), _DashboardRequestHandler)
         self.page = page
         self.page_lock = threading.Lock()
-        self.url = f"http://127.0.0.1:{self.server_address[1]}/"
+        self.token = secrets.token_hex(16)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}/?token={self.token}"
 
 
 class _DashboardRequestHandler(BaseHTTPRequestHandler):
@@ -37,9 +43,13 @@ class _DashboardRequestHandler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        path = self.path.partition("?")[0]
+        path, _, query = self.path.partition("?")
+        token = parse_qs(query).get("token", [""])[0]
         if not _LOOPBACK_HOST.fullmatch(self.headers.get("Host", "")):
             self.send_error(HTTPStatus.FORBIDDEN, explain="The dashboard answers only to localhost and 127.0.0.1")
+            return
+        if not secrets.compare_digest(token.encode(), self.server.token.encode()):
+            self.send_error(HTTPStatus.FORBIDDEN, explain="Open the whole address that paceline dashboard has printed")
             return
         if path not in ("/", "/runs.json"):
             self.send_error(HTTPStatus.NOT_FOUND)

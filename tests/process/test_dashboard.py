@@ -12,6 +12,7 @@ from http.client import HTTPConnection
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from urllib.parse import SplitResult, urlsplit
 
 import psutil
 import pytest
@@ -58,15 +59,15 @@ def browser() -> Iterator[Any]:
         assert [entry for entry in chrome.get_log("browser") if entry["level"] == "SEVERE"] == []
 
 
-def serve(runner: Runner, *arguments: str) -> tuple[RunningCommand, int]:
+def serve(runner: Runner, *arguments: str) -> tuple[RunningCommand, SplitResult]:
     command = runner.start("-m", "paceline", "dashboard", *arguments)
     command.wait_for_output("Ctrl-C")
-    return command, int(re.findall(r"http://127\.0\.0\.1:(\d+)/", command.out)[0])
+    return command, urlsplit(re.findall(r"http://127\.0\.0\.1:\S+", command.out)[0])
 
 
-def http_status(port: int, path: str = "/", host: str = "localhost", method: str = "GET") -> int:
-    with closing(HTTPConnection("127.0.0.1", port)) as connection:
-        connection.request(method, path, headers={"Host": host})
+def http_status(url: SplitResult, path: str = "/", host: str = "localhost", method: str = "GET") -> int:
+    with closing(HTTPConnection("127.0.0.1", url.port)) as connection:
+        connection.request(method, f"{path}?{url.query}", headers={"Host": host})
         return connection.getresponse().status
 
 
@@ -96,7 +97,7 @@ def test_saved_page_shows_real_run_with_death_and_released_run(runner: Runner, b
 @needs_plotly
 @pytest.mark.long
 def test_page_follows_new_steps_and_shows_nan_as_gap(runner: Runner, browser: Any, run: Path) -> None:
-    browser.get(f"http://localhost:{serve(runner, '--port', '0')[1]}/")
+    browser.get(serve(runner, "--port", "0")[1].geturl().replace("127.0.0.1", "localhost"))
     assert wait_for(browser, "chart('loss')?.[0].y") == [1, 0.5]
     append_records(run / "metrics.jsonl", [step_metric(4, score=math.nan), step_metric(5, score=2.0)])
     assert wait_for(browser, "chart('score')?.[0].y") == [None, 2]
@@ -110,7 +111,7 @@ def test_markup_in_names_and_messages_stays_text(runner: Runner, browser: Any, r
     directory = write_run_info(run.with_name(name))
     append_records(directory / "metrics.jsonl", [step_metric(1, **{text: 1.0, "__proto__": 2.0})])
     append_records(directory / "events.jsonl", [Epoch(0.5, 1, 1), Notice(1.0, "alarm", f"warning: {text}\nfix: x")])
-    browser.get(f"http://127.0.0.1:{serve(runner, '--port', '0', name, 'first')[1]}/")
+    browser.get(serve(runner, "--port", "0", name, "first")[1].geturl())
     wait_for(browser, "chart('loss') && chart('__proto__') && chart('timeline')")
     shown = wait_for(browser, "[...document.querySelectorAll('h2, h3, pre')].map((node) => node.textContent)")
     assert {name, text, f"warning: {text}\nfix: x"} <= set(shown)
@@ -143,17 +144,20 @@ def test_page_has_row_for_each_machine_and_speed_ignores_evaluations(runner: Run
 
 
 @needs_plotly
-def test_server_is_local_and_read_only_and_ends_at_ctrl_c(runner: Runner, run: Path) -> None:
+def test_server_is_local_and_read_only_needs_its_token_and_ends_at_ctrl_c(runner: Runner, run: Path) -> None:
     files = {path: path.read_bytes() for path in run.iterdir()}
-    command, port = serve(runner, "--port", "0")
+    command, url = serve(runner, "--port", "0")
+    port = url.port
     listening = [link.laddr for link in psutil.Process(command.pid).net_connections() if link.status == "LISTEN"]
     assert listening == [("127.0.0.1", port)]
-    assert {http_status(port, host=host) for host in ("localhost:8000", f"127.0.0.1:{port}")} == {200}
+    assert {http_status(url, host=host) for host in ("localhost:8000", f"127.0.0.1:{port}")} == {200}
     for host in ("", "example.com", f"localhost.example.com:{port}", "127.0.0.1.example.com"):
-        assert (http_status(port, host=host), http_status(port, "/runs.json", host)) == (403, 403)
-    assert (http_status(port, "/run.json"), http_status(port, method="POST")) == (404, 501)
+        assert (http_status(url, host=host), http_status(url, "/runs.json", host)) == (403, 403)
+    for other in (url._replace(query=query) for query in ("", url.query[:-1], "token=%C3%A4")):
+        assert (http_status(other), http_status(other, "/runs.json")) == (403, 403)
+    assert (http_status(url, "/run.json"), http_status(url, method="POST")) == (404, 501)
     with socket.create_connection(("127.0.0.1", port)):  # browsers keep idle connections open
-        assert http_status(port, "/runs.json") == 200
+        assert http_status(url, "/runs.json") == 200
         command.signal(signal.SIGINT)
         ended = command.end()
     assert (ended.code, ended.err) == (0, "")
@@ -163,7 +167,7 @@ def test_server_is_local_and_read_only_and_ends_at_ctrl_c(runner: Runner, run: P
 @needs_plotly
 @pytest.mark.usefixtures("run")
 def test_port_in_use_is_error_only_if_user_chose_it(runner: Runner) -> None:
-    (_, first), (_, second) = serve(runner), serve(runner)
+    first, second = (serve(runner)[1].port for _ in range(2))
     assert first != second
     refused = runner.paceline("dashboard", "--port", str(first))
     assert refused.code == 4
