@@ -139,16 +139,13 @@ def long(*cases: str) -> list[object]:
     return [pytest.param(case, marks=pytest.mark.long) for case in cases]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
-    ["list", *long("long list", "tensor", "subset", "batches", "global order", "indices", "new loader")],
+    long("list", "tensor", "subset", "batches", "global order", "indices", "new loader"),
 )
-def test_independent_shuffles_warn(kind: str, runner: Runner) -> None:
+def test_shuffles_between_epochs_are_equal_on_all_workers(kind: str, runner: Runner) -> None:
     ended = runner.run(SHUFFLES, "--workers", "2", args=[kind])
-    (text,) = warning_texts(ended)
-    assert "each has shuffled" in text
-    assert "each once: False" in ended.out
+    assert (warning_texts(ended), "each once: True" in ended.out) == ([], True)
 
 
 @pytest.mark.slow

@@ -64,10 +64,10 @@ AFTER_THE_WRAPS = {
         "train(optimizer, lambda: ([data.tensors[0][place : place + 2]] for place in places))\n",
         [],
     ),
-    "places in an order of each worker": (
+    "places in a random order": (
         "order, places = torch.randperm(48), run.wrap(range(0, 48, 2), count=lambda place: 2)\n"
         "train(optimizer, lambda: ([data.tensors[0][order[place : place + 2]]] for place in places))\n",
-        ["the script draws random numbers between run.wrap and its loop over a range"],
+        [],
     ),
     "a thread that reads ahead": (
         "train(optimizer, lambda: ThreadPool(1).imap(list, loader))\n",

@@ -40,7 +40,8 @@ from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 KEYS: dict[Any, str] = {
     TrainedBatches: "epoch workers assign seed done first before deal size is_shared_alike cuts is_uncut has_old_order "
     "has_legacy_slices",
-    SetupRecord: "rank workers source optimizers loaders lenient epoch_shape loop_counters call_site schedules",
+    SetupRecord: "rank workers source optimizers loaders lenient epoch_shape loop_counters call_site schedules "
+    "shares_random_numbers",
     InitialHyperparameters: "kind constructed assigned schedulers is_loaded is_finished",
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "

@@ -2,47 +2,15 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
-import numpy as np
-import torch
 from torch import Tensor, nn
 
 from paceline.core.patches import patch_list
 from paceline.errors import format_warning
 
-T = TypeVar("T")
 _NUM_RNN_BATCHES_CHECKED = 3  # number of initial batches that are checked for an RNN state carried between batches
-
-
-class RngUseBeforeLoopCheck:
-    """Warns if the script draws random numbers before it first iterates over a wrapped ``range``.
-
-    The script may be shuffling its data, in a different order on each worker. Create this object where the workers' RNG
-    states begin to differ. Calling it runs the check and returns its argument unchanged.
-    """
-
-    def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn: Callable[[str], None] | None = warn
-        self._initial_rng_states = _get_rng_states()
-
-    def __call__(self, item: T) -> T:
-        if self._warn is not None and _get_rng_states() != self._initial_rng_states:
-            self._warn(
-                format_warning(
-                    "the script draws random numbers between run.wrap and its loop over a range",
-                    why="they differ between workers: an order drawn from them uses some samples twice, others never",
-                    fix="for rows in run.wrap(DataLoader(range(len(x)), batch_size=32, shuffle=True))",
-                )
-            )
-        self._warn = None
-        return item
-
-
-def _get_rng_states() -> list[object]:
-    return [random.getstate(), str(np.random.get_state()), torch.get_rng_state().tolist()]
 
 
 def warn_on_carried_rnn_state(

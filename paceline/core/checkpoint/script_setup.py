@@ -58,6 +58,7 @@ class SetupRecord(msgspec.Struct):
     loop_counters: dict[str, int] = {}  # see ``interpreter/loop_counters.py``
     call_site: int = 0  # checksum of the script's call stack at the checkpoint
     schedules: list[StepsAndRates] = []  # see ``loaderless_schedules.py``
+    shares_random_numbers: bool = False  # see ``epochs/random_streams.py``; False in runs of 0.8.0 and earlier
 
 
 @dataclass
@@ -120,6 +121,7 @@ class ResumeSetupChecker:
         self._kept_objects = kept_objects
         self._loops = loops
         self._saved_setup_record = _decode_setup_record(saved)
+        self.shares_random_numbers = saved is None or self._saved_setup_record.shares_random_numbers
         self._allow_changes_hint = allow_changes_hint(job, run_name)
         self._tracked_optimizers: list[_TrackedOptimizer] = []
         self._loader_summaries: list[Any] = []  # each loader's DataSummary, in plain types, or None
@@ -152,6 +154,7 @@ class ResumeSetupChecker:
         initial = [tracked.initial_hyperparameters for tracked in self._tracked_optimizers]
         shape = self._old_epoch_length_factors or self._epoch_length_factors
         record = SetupRecord(self._rank, self._job.workers, self._script_source_hash, initial, [], lenient, shape)
+        record.shares_random_numbers = self.shares_random_numbers
         if is_checkpoint:
             record.loop_counters = self._loops.read_loop_counters()
             record.call_site = self._loops.read_call_site()

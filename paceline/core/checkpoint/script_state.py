@@ -107,6 +107,8 @@ class ScriptState:
         # On torch's process groups, a rank's shards take the place of its optimizers' local state. The owner sets
         # ``shards`` in ``snapshot_for_checkpoint``, and reads them after ``load_state``.
         self.shards: dict[str, Any] | None = None
+        # The states of the worker's own random stream, while the shared one is active (``epochs/random_streams.py``).
+        self.idle_rng_states: dict[str, Any] | None = None
 
     def register_owner(self, owner: StateOwner) -> None:
         self._owner = owner
@@ -160,12 +162,7 @@ class ScriptState:
         """Returns the worker's state as a document, and adds its tensors to ``tensors`` (aliases, to be copied before
         the next step). ``with_rng``: includes random generators and the script's variables, as a checkpoint does.
         ``condense_optimizers``: approximates Adam's state, which a checkpoint must not. Raises ConfigError."""
-        states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
-        if with_rng and (devices := self._model_devices()):
-            states["model_devices"] = list(devices)
-        if with_rng and self._owner is not None and (variables := self._owner.snapshot_for_checkpoint()) is not None:
-            states[VARIABLES_KEY] = variables[0]
-            tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
+        states = self._pack_rngs_and_variables(tensors) if with_rng else {}
         local_states: list[Any] = [
             _condense_local_state(each) if condense_optimizers else each.local_state()
             for each in dist_optimizers
@@ -191,6 +188,31 @@ class ScriptState:
             "buffers": [pack(buffer, tensors, f"buffers.{i}") for i, buffer in enumerate(buffers)],
             "frozen": None if self._owner is None else self.changed_parameters.pack(tensors),
         }
+
+    def _pack_rngs_and_variables(self, tensors: TensorsByKey) -> dict[str, Any]:
+        with self._own_random_stream():
+            states = {"random": pack(get_random_states(), tensors, "random")}
+            variables = None if self._owner is None else self._owner.snapshot_for_checkpoint()
+        if devices := self._model_devices():
+            states["model_devices"] = list(devices)
+        if variables is not None:
+            states[VARIABLES_KEY] = variables[0]
+            tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
+        return states
+
+    @contextmanager
+    def _own_random_stream(self) -> Iterator[None]:
+        """Gives the global generators the worker's own stream during the block, also between two epochs."""
+        if self.idle_rng_states is None:
+            yield
+            return
+        shared_states = get_random_states()
+        load_random_states(self.idle_rng_states)
+        try:
+            yield
+        finally:
+            self.idle_rng_states = get_random_states()
+            load_random_states(shared_states)
 
     def load_state(
         self,
@@ -230,9 +252,10 @@ class ScriptState:
             self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
         if with_rng:
             rng_states = unpack(document["random"], tensors)
-            load_random_states(rng_states)
             moved = find_moved_devices(document.get("model_devices", ()), self._model_devices())
-            restore_moved_cuda_rngs([state.numpy().tobytes() for state in rng_states["cuda"]], moved)
+            with self._own_random_stream():
+                load_random_states(rng_states)
+                restore_moved_cuda_rngs([state.numpy().tobytes() for state in rng_states["cuda"]], moved)
 
     def _model_devices(self) -> tuple[str, ...]:
         if not torch.cuda.is_initialized():  # only CUDA has several GPUs, between which a generator's state may move

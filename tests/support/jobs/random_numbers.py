@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from paceline.core.data import indexed_batches, seeds
+from paceline.core.epochs.random_streams import RandomStreams
 from paceline.core.worker import step_claims
 
 _RNG_LOCK = threading.RLock()
@@ -39,6 +40,7 @@ def serialize_rng_access() -> None:
     seeds._preserve_rng_states = locked
     # Each thread would take the seed of another for its script's.
     seeds.PerRankSeeder.reseed = _once(seeds.PerRankSeeder.reseed)
+    RandomStreams.after_loop = _only_in_main_thread(RandomStreams.after_loop)
     for owner, name in _RNG_FUNCTIONS:
         setattr(owner, name, _with_rng_lock(getattr(owner, name)))
     os.fork = _with_rng_lock(os.fork)  # filelock 4.7 raises if two threads fork at once, as their loaders do
@@ -52,6 +54,11 @@ def _once(draw: Callable[[seeds.PerRankSeeder], None]) -> Callable[[seeds.PerRan
                 draw(user_seeds)
 
     return draw_once
+
+
+def _only_in_main_thread(switch: Callable[..., None]) -> Callable[..., None]:
+    """A thread that returned to the shared stream would replace the numbers of all other threads."""
+    return lambda *args: switch(*args) if threading.current_thread() is threading.main_thread() else None
 
 
 def _with_rng_lock(draw: Callable[..., Any]) -> Callable[..., Any]:
