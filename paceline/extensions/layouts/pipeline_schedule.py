@@ -149,17 +149,14 @@ class GPipeSchedule:
             self._last_sent_layer_settings = settings
             output: Tensor = _ConcatMicroBatchesFunction.apply(batch, token, outputs)  # type: ignore[no-untyped-call]
         if previous_stages is not None and not _are_close(expected, outputs[0]):
-            self._should_refork_every_batch = True
-            self._notify_user(
-                format_warning(
+            if self.num_batches_started > 2:  # at batch 2, the previous stages have computed only their first batch
+                raise ConfigError(
                     f"in batch {self.num_batches_started} or before, the script has changed something that layers in "
-                    f"other "
-                    f"processes "
-                    "read, and they computed with the old value",
-                    why="these processes are copies of the worker. From now on they are restarted for each batch",
-                    fix="pass what changes to the layers as an argument",
+                    "other processes read",
+                    why="these processes are copies of the worker, and compute with the old value",
+                    fix="pass what changes to the layers as an argument; or run without --layout",
                 )
-            )
+            self._should_refork_every_batch = True
         return output
 
     def _prepare_stages_for_batch(self) -> tuple[Any, Any]:

@@ -209,14 +209,10 @@ class PipelinedModel:
         try:
             with self._report_waiting():
                 chain = self.choose_layers_to_pipeline(model, args, kwargs)
-        except ForkFailedError as error:
-            self._notify_user(
-                format_warning(f"batch {self._num_batches_seen} could not be compared with one process", why=str(error))
-            )
-            return
-        except ConfigError as error:
+        except (ConfigError, ForkFailedError) as error:
             what = "from now on, each worker computes its model alone"
-            self._notify_user(format_warning(what, why=error.why, fix="run without --layout"))
+            why = error.why if isinstance(error, ConfigError) else f"a batch could not be tried: {error}"
+            self._notify_user(format_warning(what, why=why, fix="run without --layout"))
             # The stage processes exit once no pending backward pass needs them.
             self._layer_chain = None
             self._schedule = None

@@ -58,7 +58,19 @@ def test_layers_see_values_changed_by_script(where: str, monkeypatch: pytest.Mon
     config = SimpleNamespace(scale=1.0)
     difference, notices = compare_with_one_process(nn.Sequential(*(Scaled(config) for _ in range(4))), loop)
     assert difference < 1e-10
-    assert [line.partition(" ")[0] for line in notices] == ["layout", *["warning:"] * (where == "environment")]
+    assert [line.partition(" ")[0] for line in notices] == ["layout"]
+
+
+def test_unwatched_change_after_second_batch_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    def loop(model: Any) -> list[float]:
+        seen = []
+        for number, x in enumerate(batches(8, WIDTH, count=4)):
+            monkeypatch.setenv("SCALE", str(1.0 + number // 2))
+            seen += steps([x], square_loss)(model)
+        return seen
+
+    with pytest.raises(ConfigError, match="in batch 4 or before"):
+        compare_with_one_process(nn.Sequential(*(Scaled(SimpleNamespace(scale=1.0)) for _ in range(4))), loop)
 
 
 class Masked(nn.Linear):
