@@ -69,8 +69,5 @@ def test_master_weights_reach_model_after_local_steps(has_loader: bool) -> None:
     assert all(values == masters for values, masters in first)
 
 
-@pytest.mark.replicas_may_differ
-def test_master_weights_in_one_flat_tensor_cause_warning() -> None:
-    with capture_notices() as notices:
-        run_job(lambda run: train(run, is_flat=True))
-    assert [notice for notice in notices if "16-bit model of worker 1 may differ" in notice]
+def test_master_weights_in_one_flat_tensor_match_single_process() -> None:
+    assert run_job(lambda run: train(run, is_flat=True)) == [train(None, is_flat=True)] * 2

@@ -57,11 +57,19 @@ class MasterWeightCopier:
             return
         parameters = [p for p in in_models if p not in trained and not is_excluded_from_layout(p) and p.itemsize == 2]
         pairs = pair_with_masters(parameters, masters)
+        unpaired = set[Tensor]()
+        paired = set(pairs.values())
+        for master in (master for master in masters if master not in paired):
+            slices = _pair_with_slices((parameter for parameter in parameters if parameter not in pairs), master)
+            pairs |= slices
+            if not slices:
+                unpaired.add(master)
         # Equal tensors, such as new biases, are paired in their order. The script's own copy reveals a wrong guess.
         earlier = self._last_copied
-        if any(earlier.get(p, master) is not master and not _rounds_to(earlier[p], p) for p, master in pairs.items()):
+        if any(
+            earlier.get(p, m).data_ptr() != m.data_ptr() and not _rounds_to(earlier[p], p) for p, m in pairs.items()
+        ):
             self._warn()
-        unpaired = set(masters).difference(pairs.values())
         num_unpaired_values = sum(parameter.numel() for parameter in parameters if parameter not in pairs)
         may_have_unpaired_masters = 0 < num_unpaired_values <= sum(master.numel() for master in unpaired)
         samples = {master: sample_values(master).clone() for master in unpaired if may_have_unpaired_masters}
@@ -110,6 +118,18 @@ def pair_with_masters(parameters: Sequence[Tensor], masters: Sequence[Tensor]) -
         if index is not None:
             pairs[parameter] = candidates.pop(index)
     return pairs
+
+
+def _pair_with_slices(parameters: Iterable[Tensor], master: Tensor) -> dict[Tensor, Tensor]:
+    """Maps parameters to the consecutive slices of a master weight that holds several. Empty unless they fill it."""
+    pairs: dict[Tensor, Tensor] = {}
+    start = 0
+    for parameter in parameters if master.is_contiguous() else ():
+        values = master.detach().view(-1)[start : start + parameter.numel()]
+        if len(values) == parameter.numel() and _rounds_to(values.view(parameter.shape), parameter):
+            pairs[parameter] = values.view(parameter.shape)
+            start += parameter.numel()
+    return pairs if start == master.numel() else {}
 
 
 def sample_values(tensor: Tensor) -> Tensor:
