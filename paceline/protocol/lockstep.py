@@ -65,5 +65,9 @@ class RankCalls(RankNotifications, Protocol):
     def save_checkpoint_if_due(self) -> None:
         """Saves this rank's part of a checkpoint now, instead of before the next step."""
 
+    def average_for_read(self, is_after_loop: bool) -> None:
+        """Called when a script saves or evaluates. Ends the period of local steps, unless another worker has gone on.
+        At asynchronous paces, sends the local steps; after the loop, also waits for the others' last updates."""
+
     def pull_exact_parameters(self) -> None:
         """Fetches uncompressed parameters from the coordinator, unless the script has edited any. No collective."""

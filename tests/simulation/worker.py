@@ -637,6 +637,7 @@ class SimulatedReplica:
 
     has_shared_views = True
     parameter_names = ()
+    parameters = ()
     mapped_parameters = None
     mapped_gradients = None
 
@@ -718,6 +719,8 @@ class SimulatedReplica:
 
 class SimulatedShards(ShardCache):
     """The real one's choice of the slots that count; its shards only record."""
+
+    averages_parameters = False  # matters only for scripts that edit their parameters
 
     def __init__(
         self, claims: Invariants, spec: Any, memory: SimulatedMemory, optimizer_class: type, source: Any

@@ -6,6 +6,7 @@ model's step time.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +17,7 @@ from paceline.core.patches import patch_list
 _original_data_property: Any = torch.Tensor.data
 _num_accesses = 0
 was_data_accessed: dict[int, bool] = {}  # by a parameter's ``id``; its reader removes the entry
+data_wrappers: dict[int, Callable[[torch.Tensor], torch.Tensor]] = {}  # by a parameter's ``id``; applied to its data
 # Name of a flag on a gradient tensor: True once its ``.data`` was accessed.
 _DATA_ACCESSED_ATTRIBUTE = "_paceline_data_is_used"
 
@@ -79,7 +81,7 @@ def _get_parameter_data(parameter: nn.Parameter) -> torch.Tensor:
     _num_accesses += 1
     was_data_accessed[id(parameter)] = True
     values: torch.Tensor = _original_data_property.__get__(parameter)
-    return values
+    return data_wrappers[id(parameter)](values) if id(parameter) in data_wrappers else values
 
 
 def _set_parameter_data(parameter: nn.Parameter, values: torch.Tensor) -> None:

@@ -60,12 +60,13 @@ class LoadedStateBroadcaster:
         self._checksums_before_load: list[int] | None = None  # only of weights that shared memory does not have
 
     def before_load(self) -> None:
+        self._dist_optimizer.period.before_load()
         if not self.has_pending_load:
             has_own_weights = self._dist_optimizer.period.has_unsent_changes
             self._checksums_before_load = self._compute_checksums() if has_own_weights else None
 
     def _compute_checksums(self) -> list[int]:
-        return [checksum(parameter) for parameter in self._dist_optimizer.replica.parameters]
+        return [checksum(parameter) for parameter in self._dist_optimizer.period.own_values()]
 
     @property
     def has_pending_load(self) -> bool:

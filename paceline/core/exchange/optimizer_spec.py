@@ -121,6 +121,7 @@ def build_optimizer_spec(
         needs_unsharded_step=is_unsharded,
         process_group_backend=backend,
         batches_per_step=batches,
+        averages_parameters=pace.averages_parameters,
         scales_lr=job.scales_lr and pace is job.pace,
         custom_attributes=optimizers.encode_hyperparameters(
             [optimizers.serializable_custom_attributes(global_optimizer)]

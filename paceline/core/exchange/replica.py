@@ -23,6 +23,7 @@ from paceline.core.exchange import data_access
 from paceline.core.exchange.mapped_gradients import MappedGradients
 from paceline.core.exchange.mapped_parameters import MappedParameters
 from paceline.core.exchange.norms import dense_or_sparse_values, densify, is_finite, per_tensor_norms, total_norm
+from paceline.core.exchange.periods.edit_watcher import ROUNDING_TOLERANCE, differs
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.worker_slot import GradientSlot, ManualParamEdits
@@ -302,6 +303,10 @@ class ParameterReplica:
             edits.write(mask, self.parameters)
             edits.publish(push_seq)
         return bool(mask)
+
+    def exceed_rounding(self, edits: ManualParamEdits) -> bool:
+        """True if the edits differ from the last copied parameters by more than rounding errors."""
+        return any(differs(values, self._shared_tensors_to_pull[i], ROUNDING_TOLERANCE) for i, values in edits.read())
 
     def parameter_norms(self) -> list[float]:
         with torch.no_grad():

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import compress
 
 from paceline.core.exchange.gradient_push import GradientsToAverageFn, gradients_from_worker_slots
 from paceline.core.exchange.shards import ShardCache
@@ -53,11 +54,29 @@ class ShardUpdater:
             shard.reload_state()
         self._last_update_by_shard[shard] = step, num_loads
         undo = self._memory.undo_buffers[shard_index] if self._should_keep_undo_copy else None
-        self._apply_parameter_edits(shard, step, contributors, undo)
+        averaged = set[int]()
+        if self._shard_cache.averages_parameters:
+            averaged = self._average_edited_parameters(shard, step, contributors)
+        else:
+            self._apply_parameter_edits(shard, step, contributors, undo)
         if slots := self._average_gradients(shard, step, contributors):
             settings = self._shard_cache.changed_hyperparameters(shard, contributors[0])
             mask = self._shard_cache.union_masks([slot.gradient_mask for slot in slots])
+            if averaged:
+                bits = enumerate(mask or [1] * len(slots[0].gradient_mask))
+                mask = bytes(bit and index not in averaged for index, bit in bits)
             shard.update_shard(settings, mask, undo=undo, step=step)
+
+    def _average_edited_parameters(self, shard: ParamShard, step: int, contributors: tuple[int, ...]) -> set[int]:
+        """After local steps, averages the values of the parameters that the scripts edit. Returns their indices."""
+        editors = tuple(rank for rank in contributors if self._memory.worker_slots[rank].has_manual_param_edits(step))
+        slots, weights = self._valid_slots_and_weights(step, editors)
+        edits = [slot.manual_param_edits for slot in slots]
+        indices = {index for each in edits for index, is_edited in enumerate(each.changed_mask) if is_edited}
+        for index in indices:
+            used = [each.changed_mask[index] for each in edits]
+            shard.average_param(index, [each.new_values for each in compress(edits, used)], [*compress(weights, used)])
+        return indices
 
     def _average_gradients(self, shard: ParamShard, step: int, contributors: tuple[int, ...]) -> Sequence[GradientSlot]:
         """Averages the workers' gradients of step ``step`` for this shard. Returns the buffers that were used."""

@@ -31,6 +31,7 @@ class ShardCache:
         optimizer_attributes: Mapping[str, Any],
     ) -> None:
         self._spec = spec
+        self.averages_parameters = spec.averages_parameters
         self._memory = memory
         if not optimizer_attributes and spec.custom_attributes:
             (optimizer_attributes,) = decode_hyperparameters(spec.custom_attributes)

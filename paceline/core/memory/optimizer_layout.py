@@ -47,6 +47,7 @@ class OptimizerSpec(msgspec.Struct, frozen=True):
     process_group_backend: str = ""
     batches_per_step: int = 0  # ``--batches-per-step``; 0 without it
     scales_lr: bool = False
+    averages_parameters: bool = False  # True at ``--pace local`` and ``overlap``
 
     @property
     def num_updating_processes(self) -> int:

@@ -186,6 +186,8 @@ class RunState(TrackedRunState):
     answered_snapshot_steps = _shared_array_field()  # the last ``requested_snapshot_step`` that this rank has passed
     last_chunk_rounds = _shared_array_field()  # the last round that this rank has finished (``chunked_allreduce.py``)
     stop_positions = _shared_array_field()  # 1 + the position at which the worker waits to stop (``stop_agreement.py``)
+    average_positions = _shared_array_field()  # where the worker is ready for an early average (``read_barrier.py``)
+    last_table_edits = _shared_array_field()  # the last edit that the worker has applied (``table_edits.py``)
     script_signal_masks = _shared_array_field()  # bit N is set if the script has a handler for signal N
     # Process ID of a worker that torchrun or Ray has started on this host, else 0.
     externally_started_pids = _shared_array_field()

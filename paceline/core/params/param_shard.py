@@ -68,6 +68,14 @@ class ParamShard:
         for vector, start, stop in merged_dense_ranges(self._layout, edited):
             self._params[vector][start:stop].copy_(values[vector][start:stop])
 
+    def average_param(self, index: int, sources: Sequence[FlatVectors], weights: Sequence[float]) -> None:
+        """Sets a parameter to the weighted mean of ``sources``. A value that is equal in all of them stays exact."""
+        slices = [param_slice for param_slice in self._slices if param_slice.param_index == index]
+        for vector, start, stop in merged_dense_ranges(self._layout, slices):
+            mean = self._params[vector][start:stop].copy_(sources[0][vector][start:stop])
+            for count in range(1, len(sources)):
+                mean.lerp_(sources[count][vector][start:stop], weights[count] / sum(weights[: count + 1]))
+
     def set_gradient_average(
         self,
         sources: Sequence[SlotGradient | LazyAverage],

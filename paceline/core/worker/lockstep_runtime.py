@@ -18,6 +18,7 @@ from paceline.core.memory.run_state import PauseReason
 from paceline.core.memory.secret_log import SecretLog
 from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
+from paceline.core.worker.read_barrier import ReadBarrier
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.protocol.lockstep import RankCalls, RankGoneError, check_all_arrived
 from paceline.protocol.sync_steps import EXITED, Waiting
@@ -178,6 +179,21 @@ class LockstepRuntime:
             self._components.termination.raise_if_interrupted()
         except RankGoneError as error:
             self.stop_without_rank(error)
+
+    def average_for_read(self, is_after_loop: bool) -> None:
+        components = self._components
+        if components.termination.finished or components.fast_forward.are_steps_ignored:
+            return
+        if components.context.job.pace.is_synchronous:
+            has_changes = any(each.period.has_unsent_changes for each in components.dist_optimizers)
+            if has_changes and ReadBarrier(components, is_after_loop=is_after_loop).agree_to_average():
+                self.average_local_steps()
+            return
+        components.local_step_flusher.flush_local_steps()
+        if is_after_loop:
+            ReadBarrier(components, is_after_loop=True).wait_for_last_updates()
+            for dist_optimizer in components.dist_optimizers:
+                dist_optimizer.refresh_parameters()
 
     def pull_exact_parameters(self) -> None:
         """Does nothing: no codec is used within a host, and a proxy sends the parameters with its answer."""

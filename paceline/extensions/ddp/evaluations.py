@@ -7,8 +7,8 @@ stop early, or which action to take in an episode.
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
-from functools import partial, wraps
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -37,23 +37,19 @@ class EvaluationRecorder:
         self._outputs: list[Tensor] | None = []  # None if an output could not be recorded
         self._num_outputs = 0
         self._remaining_bytes = _MAX_BYTES
-        original_train = nn.Module.train
-        original_state_dict = nn.Module.state_dict
 
-        @wraps(original_train)
-        def train(module: nn.Module, mode: bool = True) -> nn.Module:
+        def train(original: Callable[..., nn.Module], module: nn.Module, mode: bool = True) -> nn.Module:
             if not mode:
                 self.has_evaluated |= module in models or not models
                 self._has_called_eval |= type(module) in map(type, models)
-            return original_train(module, mode)
+            return original(module, mode)
 
-        @wraps(original_state_dict)
-        def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        def state_dict(original: Callable[..., Any], module: nn.Module, *args: Any, **kwargs: Any) -> Any:
             self.has_evaluated = self.has_evaluated or module in models or not models
-            return original_state_dict(module, *args, **kwargs)
+            return original(module, *args, **kwargs)
 
-        patch_list.OBSERVED_EVALUATIONS.replace("train", train)
-        patch_list.OBSERVED_EVALUATIONS.replace("state_dict", state_dict)
+        patch_list.OBSERVED_EVALUATIONS.wrap("train", train)
+        patch_list.OBSERVED_EVALUATIONS.wrap("state_dict", state_dict)
 
     @property
     def has_run_model(self) -> bool:

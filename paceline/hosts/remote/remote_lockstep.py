@@ -37,6 +37,7 @@ class RemoteLockstepCalls:
         self.join_after_replay = rpc_client.proxy.join_after_replay
         self.count_checkpoint_steps = rpc_client.proxy.count_checkpoint_steps
         self.save_checkpoint_if_due = rpc_client.proxy.save_checkpoint_if_due
+        self.average_for_read = rpc_client.proxy.average_for_read
         self.report_batches = rpc_client.notification_stub.report_batches
 
     @property

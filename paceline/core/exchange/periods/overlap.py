@@ -20,7 +20,6 @@ from typing import Any
 from paceline.core.exchange.periods.fragments import FragmentBuffers
 from paceline.core.exchange.periods.local_sgd import LocalSGDPeriod
 from paceline.core.exchange.periods.period import Period
-from paceline.core.exchange.synchronizer import PushMetadata
 
 
 class OverlapPeriod(LocalSGDPeriod):
@@ -32,8 +31,7 @@ class OverlapPeriod(LocalSGDPeriod):
         """Created at first use, since a proxy replaces its period."""
         return FragmentBuffers(self._owner, self._owner.spec.param_layout, self._pace.num_fragments)
 
-    def step(self, push: PushMetadata) -> bool:
-        must_end = super().step(push)
+    def _after_own_step(self, *, must_end: bool) -> None:
         if self.begins_stride and self.num_strides <= self._pace.num_fragments:
             self._buffers.write_gradient(self.num_strides - 1)
         if self.sends_fragments:
@@ -45,7 +43,6 @@ class OverlapPeriod(LocalSGDPeriod):
             self._has_missed_average = averages is None
             if averages is not None:
                 self._buffers.apply_average(due, averages)
-        return must_end
 
     def _write_update(self) -> None:
         if self._num_stale_fragments or not self.is_full:
@@ -64,8 +61,10 @@ class OverlapPeriod(LocalSGDPeriod):
     def after_pull(self) -> None:
         if self.has_only_earlier_changes:
             self._buffers.add_unsent_change()
+        super().after_pull()
 
     def on_load(self) -> None:
+        super().on_load()
         self._buffers.clear()
         self._num_stale_fragments = self.num_strides
 

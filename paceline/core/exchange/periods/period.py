@@ -7,15 +7,20 @@ The rest of paceline sends the update as it sends a gradient, and does not know 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, Protocol
 
+from torch import Tensor
+
+from paceline.core.exchange.periods.edit_watcher import EditWatcher
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, ACTION_STOP, PushMetadata
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params.average import FlatVectors
+from paceline.errors import ConfigError
 from paceline.paces import Pace
 from paceline.protocol.sync_steps import Waiting
 
@@ -52,7 +57,7 @@ class Period:
     """
 
     takes_local_steps = False
-    has_lost_param_edits = False  # True if the script has changed parameters in a way that no update carries
+    exact_mask = b""  # after ``end``: a 1 for each parameter whose values the workers average in place of its update
 
     def __init__(self, owner: ReplicaOwner, pace: Pace, *, is_balanced: bool) -> None:
         self._owner = owner
@@ -63,6 +68,10 @@ class Period:
         self.num_doublings = 0  # how often ``--adapt pace`` or ``--pace auto`` has doubled the length
         self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` before run.wrap replaced it
         self._totals = _NO_STEPS
+
+    @cached_property
+    def _watcher(self) -> EditWatcher:
+        return EditWatcher(self._owner.replica.parameters)
 
     @property
     def num_steps(self) -> int:
@@ -152,6 +161,28 @@ class Period:
     def on_load(self) -> None:
         """Called when parameters that the script has loaded replace the shared ones."""
 
+    @property
+    def has_new_edits(self) -> bool:
+        """True if the script has changed parameters since the last step, and does not regularly do so."""
+        return False
+
+    def show_last_average(self) -> Sequence[Tensor]:
+        """Returns the parameters without this period's steps. Loading them before the next step changes nothing."""
+        return self._owner.replica.parameters
+
+    def swap_in_last_average(self) -> None:
+        """Gives the script's model the values of ``show_last_average``, at most until the next step."""
+
+    def before_load(self) -> None:
+        """Called before the script loads parameters."""
+
+    def own_values(self) -> Sequence[Tensor]:
+        """Returns the parameters as ``restore_own_values`` would leave them."""
+        return self._owner.replica.parameters
+
+    def restore_own_values(self) -> None:
+        """Undoes ``swap_in_last_average``, except for the parameters that the script has changed since."""
+
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of all that a resume needs to continue this period."""
         samples = None if self._totals.weight < 0 else self._totals.weight
@@ -163,3 +194,11 @@ class Period:
         self._totals = PushMetadata(weight, state["loss"], ACTION_CONTINUE, state["steps"])
         if self.num_steps:
             self.num_doublings = state.get("doublings", 0)
+
+
+def lost_edit_error(pace: Pace, reason: str) -> ConfigError:
+    return ConfigError(
+        "the script changes parameters outside optimizer.step()",
+        why=f"with --pace {pace}, {reason}",
+        fix="--pace sync or --pace local:16; or make the change in the step() of your own optimizer class",
+    )

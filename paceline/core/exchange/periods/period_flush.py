@@ -21,6 +21,8 @@ from paceline.protocol.sync_steps import (
     is_excluded,
 )
 
+STEPS_PER_ROUND = 1 << 24  # see ``publish_position``
+
 
 class StepRecorder(Protocol):
     """The part of ``WorkerProgress`` that a flush uses."""
@@ -65,10 +67,16 @@ class LocalStepFlusher:
             for dist_optimizer in (self._dist_optimizers[index] for index in pending if self._sends_fragments):
                 dist_optimizer.memory.flushing_step[rank] = dist_optimizer.step + 1
             run_state.wait_state[rank] = AWAITS_FINAL_AVERAGE
-            run_state.notify(rank)
+            self.publish_position()
             while (next_index := run_state.wait_until(lambda: self._next_optimizer_to_flush(indices))) is not None:
                 self._flush_optimizer(next_index)
             run_state.wait_state[rank] = NOT_WAITING
+
+    def publish_position(self) -> None:
+        """Tells the other workers after which round and local step this worker is ready for an early average."""
+        position = sum(each.step * STEPS_PER_ROUND + each.period.num_steps for each in self._dist_optimizers)
+        self._run_state.average_positions[self._rank] = STEPS_PER_ROUND + position
+        self._run_state.notify(self._rank)
 
     def _unflushed_optimizer_indices(self, indices: Container[int] | None) -> list[int]:
         if not self._accepts_updates():
