@@ -179,7 +179,7 @@ def test_run_takes_local_steps_while_link_is_slow(start: Start, kind: str) -> No
         assert sorted(map(int, samples)) == [*range(8000)]
 
 
-# A batch takes 0.6 s. At 10 Mbit/s, only its whole backward pass hides the gradient, which has 480 KB with int4.
+# A batch takes 0.6 s. At 10 to 17 Mbit/s, only its whole backward pass hides the gradient: 480 KB with int4.
 TWO_LINE_SCRIPT = """
 import json, os, sys, time
 import torch
@@ -218,7 +218,7 @@ def test_pair_starts_over_with_whole_batches_if_only_these_hide_the_gradient(sta
     imports, wrap = LINES_BY_KIND[kind]
     machines = start(2, TWO_LINE_SCRIPT.format(imports=imports, wrap=wrap))
     shared = machines.shared_directory
-    machines.hosts[1].slow("10mbit")
+    machines.hosts[1].slow("15mbit")
     words = "--hosts", f"localhost,{SECOND}", "--auto", *["--min-workers", "2"] * (kind == "wrap")
     running = machines.paceline(0, "run", *words, "train.py", f"at:{shared}")
     running.wait_for_output("batch 8 becomes 16, 400 steps")

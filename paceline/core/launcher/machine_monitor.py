@@ -31,6 +31,7 @@ class MachineMonitor:
         self._steps_by_rank = defaultdict[int, StepTimeWindow](StepTimeWindow)
         self._timed_ranks = set[int]()
         self._self_timed_ranks = set[int]()
+        self._started_ranks = set[int]()
         self._gradient: GradientTraffic | None = None
         self._other_arithmetic_hosts = set[str]()
         self._counted_samples_by_rank = dict[int, float]()
@@ -62,6 +63,10 @@ class MachineMonitor:
         if rank not in self._timed_ranks:
             self._set_timed_ranks(self._timed_ranks | {rank})
         self._steps_by_rank[rank].add(step_s, now_s)
+        if rank not in self._started_ranks and self._steps_by_rank[rank].step_s:
+            # The start's transfers have shared the link with each other, so they make it look slower than it is.
+            self._started_ranks.add(rank)
+            self._links.forget(self._host_of(rank))
 
     def _set_timed_ranks(self, ranks: set[int]) -> None:
         """Forgets the steps of divided batches, whose size has changed with the number of workers."""
@@ -130,6 +135,7 @@ class MachineMonitor:
         for rank in self._steps_by_rank.keys() - host_by_present_rank.keys():
             del self._steps_by_rank[rank]
         self._set_timed_ranks(self._timed_ranks & host_by_present_rank.keys())
+        self._started_ranks &= host_by_present_rank.keys()
         for host in {*self._host_by_rank.values()} - {*host_by_present_rank.values()}:
             self._links.forget(host)
 
