@@ -6,6 +6,7 @@ PacelineError                1   any other error
 ├── ConfigError              3   a config file, data or a model cannot be used as it is
 │   ├── UnshareableStateError  3   an optimizer's state does not fit into shared memory
 │   ├── UnsupportedStepError   3   a step needs torch's own process groups
+│   ├── DifferentInputsError   3   a machine has other files, variables or samples than the first one
 │   └── ReplayError          3   a restarted script cannot repeat its steps
 │       ├── SkipError        3   a restarted script cannot continue from its snapshot
 │       ├── UndividedBatchError  3   a library's script must start again with whole batches
@@ -134,6 +135,10 @@ class UnsupportedStepError(ConfigError):
 
 class UnshareableStateError(ConfigError):
     pass
+
+
+class DifferentInputsError(ConfigError):
+    """A machine has other inputs than the first one. It leaves the run; if the run needs it, the run ends."""
 
 
 class ReplayError(ConfigError):

@@ -255,13 +255,13 @@ def test_fix_for_folder_of_settings_file_works_at_first_try(start: Start) -> Non
     assert not (machines.homes[1] / "sets").exists()
 
 
-def test_included_file_replaces_own_version_without_overwriting(start: Start) -> None:
+def test_first_machines_file_is_read_unless_excluded_and_overwrites_none(start: Start) -> None:
     machines = start(3)
     reads = "import numpy; print('has read', numpy.loadtxt('data/points.csv'), numpy.loadtxt('data/own.csv'))\n"
     machines.write("train.py", START_BY_KIND["wrap"] + reads + STEP)
     for machine, disk in enumerate(machines.disks):
         write_files(disk, dict.fromkeys(("data/points.csv", "data/own.csv"), str(machine)))
-    train(machines, ALL_HOSTS, "--include-files", "data/points.csv")
+    train(machines, ALL_HOSTS, "--exclude-files", "data/own.csv")
     assert worker_lines(machines, "has read") == [f"has read 0.0 {machine}.0" for machine in range(3)]
     assert [(disk / "data/points.csv").read_text() for disk in machines.disks] == ["0", "1", "2"]
 

@@ -197,6 +197,7 @@ REMOTE_FILES = Patch(
     *_in_each("builtins io", "open"),
     *_in_each("torch torch.jit", "load save"),
     *_in_each("safetensors.torch safetensors.numpy safetensors", "safe_open serialize_file"),
+    *_in_each("numpy", "loadtxt genfromtxt"),
     "torch.distributed:barrier",
     "sys:addaudithook",
     when=_ON_SEVERAL_MACHINES,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
@@ -19,6 +19,18 @@ class FileSharing:
     def fetch(self, path: Path) -> Path:
         """Returns where this machine has a file or directory that paceline is to read for the script."""
         return path
+
+    def fetch_native_folder(self, path: str, suffix: str) -> bool:
+        """Copies the first machine's files with this suffix below an absolute path. Returns False if there are none."""
+        return False
+
+    def take_unresolved_paths(self) -> list[str]:
+        """In an isolated fork, which has no network: returns the paths that the script has used since the last call,
+        and of which it may have got another version than the worker would."""
+        return []
+
+    def resolve_for_forks(self, paths: Iterable[str]) -> None:
+        """Copies the files at these absolute paths, so that later isolated forks read what the worker would."""
 
     def locate(self, path: str) -> str:
         """Returns the copy that the script has read in place of this absolute path, or else the path."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import sys
@@ -18,7 +19,7 @@ from paceline.core.patches import patch_list
 from paceline.core.process.directory_entries import DirectoryEntries
 from paceline.core.process.path_checks import route_path_checks_through_stat
 from paceline.core.process.user_traceback import is_script_frame
-from paceline.errors import HostError
+from paceline.errors import DifferentInputsError
 from paceline.hosts.files.path_resolver import Access
 from paceline.hosts.files.worker_files import WorkerFiles
 from paceline.protocol.hosts.file_plan import FileStatus
@@ -51,6 +52,8 @@ class FileHooks:
         patch_list.REMOTE_FILES.wrap("open", self._open)
         for name, keyword in (("torch.load", "f"), ("jit.load", "f"), ("safe_open", "filename")):
             patch_list.REMOTE_FILES.wrap_with_imports(name, partial(self._load, keyword))
+        for name in ("loadtxt", "genfromtxt"):  # they use the ``open`` of the time when numpy was imported
+            patch_list.REMOTE_FILES.wrap_with_imports(name, partial(self._load, "fname"))
         for name, keyword in (("torch.save", "f"), ("jit.save", "f"), ("serialize_file", "filename")):
             patch_list.REMOTE_FILES.wrap_with_imports(name, partial(self._save, keyword))
         patch_list.REMOTE_FILES.register("addaudithook", self._on_audit_event)
@@ -123,21 +126,30 @@ class FileHooks:
                 raise
         return self._stat(original, path, **options)
 
-    def _list_remote_entries(self, directory: Any) -> dict[str, bool]:
-        return self._files.list_remote_entries(path) if (path := self._find_script_path(directory)) else {}
-
     def _listdir(self, original: Callable[..., list[str]], path: Any = ".") -> list[str]:
+        if not (directory := self._find_script_path(path)):
+            return original(path)
         location = self._redirect(path, Access.READ)
-        return [*dict.fromkeys([*self._list_remote_entries(path), *original(location)])]
+        return [*self._files.list_entries(directory, lambda: original(location))]
 
     def _scandir(self, original: Callable[..., Any], path: Any = ".") -> Any:
+        if not (directory := self._find_script_path(path)):
+            return original(path)
         location = self._redirect(path, Access.READ)
-        if not (remote := self._list_remote_entries(path)):
-            return original(location)
-        entries: dict[str, Any] = {name: _RemoteEntry(name, os.path.join(path, name), remote[name]) for name in remote}
-        with original(location) as local:
-            entries |= {entry.name: entry for entry in local if location is path}
-        return DirectoryEntries(iter(entries.values()))
+        local = dict[str, Any]()
+
+        def list_local() -> list[str]:
+            with original(location) as found:
+                local.update((entry.name, entry) for entry in found)
+            return [*local]
+
+        entries = [
+            local[name]
+            if name in local and (location is path or is_directory is None)
+            else _RemoteEntry(name, os.path.join(path, name), bool(is_directory))
+            for name, is_directory in self._files.list_entries(directory, list_local).items()
+        ]
+        return DirectoryEntries(iter(entries))
 
     def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Also sees the calls of modules that have kept a reference to the original ``open``, as numpy has."""
@@ -170,9 +182,11 @@ class FileHooks:
 
     def _fetch_in_place(self, path: str) -> None:
         location = self._files.resolve(path, Access.READ).location
+        if location != path and not os.path.exists(location):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         if location != path and not os.path.isdir(location) and self._files.link(path) != path:
-            raise HostError(
-                f"the script cannot read the current {path} on {self._files.host_name}",
+            raise DifferentInputsError(
+                f"the script cannot read the first machine's {path} on {self._files.host_name}",
                 why="that machine has a file of its own there, or no right to write one, and this reader cannot be "
                 "given another path",
                 fix=f"pass the reader open(PATH) in place of the path; or on that machine: cp {location} {path}",
@@ -209,6 +223,7 @@ class _RemoteEntry:
 
 
 def _make_stat_result(file: FileStatus) -> os.stat_result:
-    fields = (stat.S_IFREG | 0o644, abs(hash(file.path)), 0, 1, user_id(), group_id(), file.size_bytes)
+    mode = stat.S_IFDIR | 0o755 if file.is_directory else stat.S_IFREG | 0o644
+    fields = (mode, abs(hash(file.path)), 0, 1, user_id(), group_id(), file.size_bytes)
     times = [time for time in (file.mtime_ns // 10**9, file.mtime_ns / 1e9, file.mtime_ns) for _ in range(3)]
     return os.stat_result((*fields, *times))

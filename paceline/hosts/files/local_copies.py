@@ -1,7 +1,9 @@
 """Puts fetched files where the script looks for them, and never replaces or deletes a file of the user's.
 
 ~/.cache/paceline/me@laptop/fetched/PATH      where a file arrives; it stays there unless PATH is in the project
-                           /placed/HASH       marks a path as paceline's, while it keeps its size and time
+                           /placed/HASH       marks a path as paceline's, or as equal to the first machine's file, while
+                                              it keeps its size and time
+                           /placed/native     lists the folders that native code reads
                            /written/HASH      marks a path that a script has written; holds it while no other machine
                                               has the file (``paceline clean`` reads these)
                            /replaced/TIME/    such files, once a later run needs their paths
@@ -13,7 +15,7 @@ import hashlib
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import lru_cache
@@ -154,6 +156,28 @@ class LocalCopies:
     def mark_copy(self, path: str) -> None:
         self._mark(path, _stat_signature(os.stat(path)))
 
+    def mark_equal(self, path: str, source: FileStatus) -> None:
+        """Notes that a file of the user's has the content of the first machine's file."""
+        with suppress(OSError):
+            self._mark(path, _pair_signature(path, source))
+
+    def is_marked_equal(self, path: str, source: FileStatus) -> bool:
+        directory, name = os.path.split(path)
+        mark = self._mark_path(join_path(_resolve_directory(directory), name), _pair_signature(path, source))
+        return os.access(mark, os.F_OK)
+
+    def add_native_folder(self, path: str, suffix: str) -> None:
+        if (path, suffix) not in self.list_native_folders():
+            with suppress(OSError), open(f"{self._directory}/placed/native", "ab") as file:
+                file.write(os.fsencode(f"{path}/{suffix}\0"))
+
+    def list_native_folders(self) -> list[tuple[str, str]]:
+        """Returns each folder with the suffix of the files that native code reads there."""
+        with suppress(OSError):
+            records = os.fsdecode(Path(self._directory, "placed/native").read_bytes()).split("\0")[:-1]
+            return [*map(os.path.split, records)]
+        return []
+
     def mark_written(self, real_path: str, *, is_only_copy: bool) -> None:
         """Notes for later runs, and for ``paceline clean``, that a script has written the file here."""
         with suppress(OSError):
@@ -162,6 +186,14 @@ class LocalCopies:
 
     def is_marked_written(self, path: str) -> bool:
         return self._written_mark(realpath(path)).exists()
+
+    def select_marked_written(self, directory: str, entries: Iterable[str]) -> list[str]:
+        """Like ``is_marked_written`` for many entries of a directory, without a system call for each."""
+        with suppress(OSError):
+            marks = set(os.listdir(f"{self._directory}/written"))
+            real_directory = realpath(directory)
+            return [entry for entry in entries if _hash_text(join_path(real_directory, entry)) in marks]
+        return []
 
     def discard(self, path: str, *, keeps_used_directories: bool = True) -> None:
         """Deletes the copies at or below ``path``, and what earlier runs have written in the copy of the project. A
@@ -268,6 +300,10 @@ def _cached_real_path(path: str, _device: int, _inode: int) -> str:
 
 def _hash_text(text: str) -> str:
     return hashlib.sha256(os.fsencode(text)).hexdigest()[:32]
+
+
+def _pair_signature(path: str, source: FileStatus) -> str:
+    return f"{_stat_signature(os.stat(path))} equals {source.mtime_ns}"
 
 
 def _stat_signature(status: os.stat_result) -> str:

@@ -3,18 +3,18 @@
 | This machine has | An input of the first machine | A file that another worker has saved |
 |---|---|---|
 | nothing, a copy, or a file of an earlier run | is copied | is copied |
-| a file of the user's | is not used, unless --include-files names it | is read from paceline's cache |
+| a file of the user's | is read from paceline's cache, if the two differ | is read from paceline's cache |
 | a file that the script has written here in this run | is not used | is not used; a warning if the two differ |
 
-Inputs are not added to a directory of the user's, which may hold this machine's own shards, unless the script opens
-them. Saved files count from the worker's first collective call or step on. A copy goes once its source has gone.
+With ``--data own``, the user's files and directories are used as they are, unless ``--include-files`` names them.
+Saved files count from the worker's first collective call or step on. A copy goes once its source has gone.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
@@ -26,11 +26,13 @@ from paceline.hosts.files.file_copier import FileCopier
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
 from paceline.hosts.files.file_requests import Source
 from paceline.hosts.files.local_copies import LocalCopies, Owner
+from paceline.hosts.files.own_files import OwnFiles
 from paceline.hosts.files.related_files import RelatedFiles
 from paceline.hosts.files.remote_listings import RemoteListings
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.protocol.drives import with_drive
 from paceline.protocol.hosts.file_plan import (
+    CACHE_ROOTS,
     NATIVE_SUFFIXES,
     WEIGHT_SUFFIXES,
     FileStatus,
@@ -42,11 +44,12 @@ from paceline.protocol.hosts.file_plan import (
 )
 from paceline.system.file_clock import has_mtime, stored_time_ns
 from paceline.system.file_io import open_file
-from paceline.system.paths import relpath
+from paceline.system.paths import realpath, relpath
 from paceline.system.shell_words import quote_word
 
 _MAX_LISTED_WEIGHTS_BYTES = 1_000_000  # larger files are rather checkpoints than samples
 _MAX_CHECKED_FILES = 32  # a directory from which the script reads more saved files holds samples
+_REVISION_DEPTH = 4  # the cache of ``datasets`` has the directories NAME/CONFIG/VERSION/REVISION
 _LARGE_INPUT_NOTE = (
     "{path} is large, so it is copied as the script reads it; native readers such as h5py need --include-files {path}"
 )
@@ -59,7 +62,7 @@ class Access(Enum):
 
 
 class ResolvedPath(NamedTuple):
-    """``location``: the path to use. ``remote``: the file's status if it stays on its source until it is read."""
+    """``location``: the path to use. ``remote``: the status that the script must see, if the local one differs."""
 
     location: str
     remote: FileStatus | None = None
@@ -79,7 +82,10 @@ class PathResolver:
         self._background = background
         self._host_name = host_name
         self._roots = client.roots
+        # huggingface_hub resolves the links on the way to its cache.
+        self._cache_by_real_path = {realpath(self._roots[name]): self._roots[name] for name in CACHE_ROOTS}
         self._is_on_source = client.is_on_source
+        self._own_files = OwnFiles(client, copies)
         self._inputs = RemoteListings(client, "inputs")
         self._saved = RemoteListings(client, "saved")
         self._related_files = RelatedFiles(self._plan)
@@ -97,21 +103,33 @@ class PathResolver:
         planned = [(name, path) for name in self._plan.role_by_path for path in self._list_local_paths(name)]
         for name, path in planned:
             owner = self._copies.find_owner(path)
-            is_own = owner is Owner.USER and self._plan.find_role(name) is not PathRole.INCLUDED
-            if self._is_on_source or is_own or not self._find_input_names(path):
+            if (owner is Owner.USER and not self._overrides_own(name)) or not self._find_input_names(path):
                 continue
             if owner is Owner.NOBODY and self._plan.find_role(name) is PathRole.LARGE_INPUT:
                 text = _LARGE_INPUT_NOTE.format(path=quote_word(relpath(name, self._plan.roots["work"])))
                 self._client.notify_user(text, text)
             if not (self._plan.is_prefetched(name) or owner is Owner.PACELINE):
                 continue
-            status_by_path = self._inputs.list_tree(name, path, UNLIMITED_DEPTH)
-            for local in () if self._client.source.is_after_failover else [*walk_files(path, UNLIMITED_DEPTH)]:
-                status = status_by_path.get(local.path)
-                if not (status and (status.is_directory or status.is_new or self._copier.locate(local.path, status))):
-                    self._discard_input(local.path)
+            status_by_path = self._list_tree_and_discard_outdated(name, path)
             wanted |= {each: status for each, status in status_by_path.items() if self._plan.is_prefetched(status.path)}
         self._copy_inputs(wanted)
+        for path, suffix in self._copies.list_native_folders():
+            self.fetch_native_folder(path, suffix)
+
+    def fetch_native_folder(self, path: str, suffix: str) -> bool:
+        """Copies the files with this suffix below a directory, for a native reader. Later runs update them before their
+        script starts. Returns False if the first machine serves no such file."""
+        for name in self._find_input_names(path):
+            files = {
+                each: status
+                for each, status in self._list_tree_and_discard_outdated(name, path).items()
+                if each.endswith(suffix) and not (status.is_directory or is_hidden_below(each, path))
+            }
+            if files:
+                self._copy_inputs(files)
+                self._copies.add_native_folder(path, suffix)
+                return True
+        return False
 
     def resolve(self, path: str, access: Access) -> ResolvedPath:
         """Raises FileNotFoundError for a saved file that must not travel."""
@@ -121,6 +139,9 @@ class PathResolver:
         resolved = self._resolve_input(path, access)
         if name and access is Access.READ and not os.path.exists(resolved.location):
             return self._resolve_saved(path, name, access)
+        if access is Access.STAT and self._depth_in_datasets_cache(path) == _REVISION_DEPTH:
+            # ``datasets`` takes the revision whose directory has the newest time.
+            return ResolvedPath(resolved.location, self._find_input_status(path))
         return resolved
 
     def list_remote_entries(self, path: str) -> dict[str, bool]:
@@ -144,6 +165,24 @@ class PathResolver:
         if path in files:
             self._discard_unlisted(path, files)
         return {os.path.basename(each): status.is_directory for each, status in files.items() if each != path}
+
+    def select_visible_entries(self, path: str, entries: list[str], remote: Collection[str]) -> list[str]:
+        """Returns a local directory's ``entries``, without the user's files that the first machine lacks there.
+
+        A file stays if ``remote`` has none with its suffix, since the first machine may lack the data altogether.
+        """
+        is_revisions = self._depth_in_datasets_cache(path) in range(_REVISION_DEPTH - 2, _REVISION_DEPTH)
+        names = self._find_input_names(path)
+        if not any(self._overrides_own(name) or is_revisions for name in names):
+            return entries
+        own = [entry for entry in entries if entry not in remote]
+        suffixes = {os.path.splitext(entry)[1] for entry in remote}
+        candidates = {entry for entry in own if os.path.splitext(entry)[1] in suffixes}
+        candidates.update(self._copies.select_marked_written(path, own))
+        hidden = {entry for entry in candidates if self._is_own_input(f"{path}/{entry}")}
+        if hidden:
+            self._report_unused_own_file(path)
+        return [entry for entry in entries if entry not in hidden]
 
     def list_cached_repositories(self) -> list[str]:
         """Returns the directories in the first machine's Hugging Face caches."""
@@ -194,10 +233,44 @@ class PathResolver:
             paths.append(translate_path(name, roots, self._roots)[0 if is_within(name, roots["home"]) else -1])
         return [*dict.fromkeys(paths)]
 
+    def _list_tree_and_discard_outdated(self, name: str, path: str) -> dict[str, FileStatus]:
+        status_by_path = self._inputs.list_tree(name, path, UNLIMITED_DEPTH)
+        for local in () if self._client.source.is_after_failover else [*walk_files(path, UNLIMITED_DEPTH)]:
+            status = status_by_path.get(local.path)
+            if not (status and (status.is_directory or status.is_new or self._copier.locate(local.path, status))):
+                self._discard_input(local.path)
+        return status_by_path
+
     def _find_input_names(self, path: str) -> list[str]:
         if self._is_on_source or not self._removed_paths.isdisjoint(iter_path_and_parents(path)):
             return []
+        for real_path, cache in self._cache_by_real_path.items():
+            if is_within(path, real_path):
+                path = cache + path.removeprefix(real_path)
+                break
         return [name for name in translate_path(path, self._roots, self._plan.roots) if self._wants_input(name)]
+
+    def _find_input_status(self, path: str) -> FileStatus | None:
+        return next(filter(None, map(self._inputs.find_status, self._find_input_names(path))), None)
+
+    def _depth_in_datasets_cache(self, path: str) -> int:
+        """Returns 0 for a path outside that cache."""
+        root = self._roots["datasets"]
+        return path.removeprefix(root).count("/") if is_within(path, root) else 0
+
+    def _overrides_own(self, name: str) -> bool:
+        """True if an input is used in place of a file of this machine's user. In a library's cache, a path has the same
+        content on all machines, except for the files that name a revision."""
+        if self._plan.find_role(name) is PathRole.INCLUDED:
+            return True
+        cache = self._plan.find_cache(name)
+        return self._plan.has_shared_data and (not cache or (cache == "hub" and "/refs/" in name))
+
+    def _is_own_input(self, path: str) -> bool:
+        """True for a file or directory of the user's that this run has not written, at the path of an input."""
+        if not self._find_input_names(path) or self.find_saved_name(path):
+            return False
+        return self._copies.find_owner(path) is Owner.USER and not self._copies.has_changed_in_run(path)
 
     def _wants_input(self, name: str) -> bool:
         if not self._plan.serves_input(name):
@@ -209,9 +282,8 @@ class PathResolver:
         return self._plan.has_shared_data or self._roots["copy"] != "/"  # else this machine has the project's data
 
     def _resolve_input(self, path: str, access: Access) -> ResolvedPath:
-        for location in (path, self._copies.fetched_path(path)) if self._client.source.is_after_failover else ():
-            if os.path.exists(location):
-                return ResolvedPath(location)
+        if self._client.source.is_after_failover and (location := self._find_local_input(path)):
+            return ResolvedPath(location)
         if not (names := self._find_input_names(path)):
             return ResolvedPath(path)
         known = self._inputs.find_known_status(names[0])
@@ -220,19 +292,16 @@ class PathResolver:
         if path in find_token_files():  # the script may have set HF_TOKEN_PATH after the plan was made
             return ResolvedPath(path)
         owner = self._copies.find_owner(path)
-        if PathRole.INCLUDED not in map(self._plan.find_role, names):
-            if owner is Owner.USER and access is Access.READ:
-                self._warn_if_left_by_earlier_run(path, names[0])
-            if owner in (Owner.USER, Owner.THIS_RUN):
-                return ResolvedPath(path)
-            if owner is Owner.NOBODY and access is Access.STAT and self._is_in_own_directory(path):
-                return ResolvedPath(path)
-        status = next(filter(None, (self._inputs.find_status(name) for name in names)), None)
+        if owner is Owner.USER:
+            return self._resolve_own_file(path, names, access)
+        if owner is Owner.THIS_RUN:
+            return ResolvedPath(path)
+        if owner is Owner.NOBODY and access is Access.STAT and self._is_in_own_directory(path):
+            return ResolvedPath(path)
+        status = self._find_input_status(path)
         if status is None and access is Access.READ and self.has_synchronized:  # a subprocess may have made it since
             status = next(iter(self._inputs.list_tree(names[0], path, 0).values()), None)
-        is_named = status is not None and status.path in self._plan.role_by_path
-        is_needed = access is Access.READ and (self.has_synchronized or is_named)
-        if status is None or not (self._is_settled(status) or is_needed):
+        if status is None or not self._is_available(status, access):
             if not (self._plan.find_cache(names[0]) or (status and self._copier.locate(path, status))):
                 self._discard_input(path)
             return ResolvedPath(path)
@@ -240,22 +309,50 @@ class PathResolver:
             self._provide("inputs", path, status, access) if self._may_use_input(path, status) else ResolvedPath(path)
         )
 
+    def _find_local_input(self, path: str) -> str | None:
+        """After a failover, returns this machine's version of an input. A copy precedes the file of the user's."""
+        locations = [each for each in (path, self._copies.fetched_path(path)) if os.path.exists(each)]
+        if len(locations) > 1 and self._plan.has_shared_data and os.path.isfile(path):
+            is_own = self._copies.find_owner(path) is Owner.USER and not self._copies.is_marked_written(path)
+            if is_own and not self._plan.find_cache(path):
+                self.location_by_path[path] = locations[1]
+                return locations[1]
+        return next(iter(locations), None)
+
+    def _resolve_own_file(self, path: str, names: list[str], access: Access) -> ResolvedPath:
+        if os.path.isdir(path) or not any(map(self._overrides_own, names)):
+            return ResolvedPath(path)
+        # Spares each sample a round trip if the first machine lacks the whole directory.
+        directory = os.path.dirname(path)
+        has_directory = not self._find_input_names(directory) or self._find_input_status(directory)
+        status = self._find_input_status(path) if has_directory else None
+        if status is None and self._copies.is_marked_written(path) and not self.find_saved_name(path):
+            self._discard(path)  # an earlier run's output, which the user has deleted on the first machine
+            return ResolvedPath(self._copies.fetched_path(path))
+        if status is None or status.is_directory or not self._is_available(status, access):
+            return ResolvedPath(path)
+        if access is Access.STAT and not self._copies.is_in_copy(path):  # no copy could take the file's place
+            return ResolvedPath(path, None if os.path.getsize(path) == status.size_bytes else status)
+        if self._own_files.equals_input(self._inputs, path, status):
+            with suppress(OSError):
+                os.unlink(self._copies.fetched_path(path))  # it would precede the file after a failover
+            return ResolvedPath(path)
+        self._report_unused_own_file(path)
+        return self._provide("inputs", path, status, access)
+
+    def _report_unused_own_file(self, path: str) -> None:
+        text = f"{self._host_name} reads the first machine's {_format_path(path)}, since its own differs"
+        self._client.notify_user(f"{text}; --data own would use its own", f"own files of {self._host_name}")
+
     def _discard_input(self, path: str) -> None:
         """Keeps what may be this run's version of a saved file."""
         is_saved = self.find_saved_name(path) is not None
         if not (is_saved and (self._client.source.is_resumed or self._copies.has_changed_in_run(path))):
             self._discard(path)
 
-    def _warn_if_left_by_earlier_run(self, path: str, name: str) -> None:
-        """Only warns, since paceline deletes no output of an earlier run from the user's own directories."""
-        if not self._copies.is_marked_written(path) or self.find_saved_name(path):
-            return
-        status = self._inputs.find_status(name)
-        if not status or status.is_new or self._copier.differs_from_source("inputs", path, status):
-            what = f"{self._host_name} reads {_format_path(path)} of an earlier run"
-            why = "the first machine does not have that file, or has another version"
-            fix = f"on {self._host_name}: rm {quote_word(path)}; or name it in --exclude-files to keep it"
-            self._client.notify_user(format_warning(what, why=why, fix=fix), f"{os.path.dirname(path)} is older")
+    def _is_available(self, status: FileStatus, access: Access) -> bool:
+        is_needed = access is Access.READ and (self.has_synchronized or status.path in self._plan.role_by_path)
+        return is_needed or self._is_settled(status)
 
     def _is_settled(self, status: FileStatus) -> bool:
         """False for a file that a script may be writing right now. Libraries fill their caches atomically."""
@@ -272,14 +369,15 @@ class PathResolver:
         owner = self._copies.find_owner(path)
         if self._plan.find_role(status.path) is PathRole.INCLUDED:
             return owner is not Owner.THIS_RUN
+        if owner is Owner.USER:  # in the copy of the project, it is a link that a copy may replace
+            return self._overrides_own(status.path) and self._copies.is_in_copy(path)
         if owner is Owner.EARLIER_RUN:  # an unmarked one may be a module, or belong to the copy of a run
             return self._copies.is_marked_written(path) or os.stat(path).st_mtime_ns < stored_time_ns(status.mtime_ns)
         return owner in (Owner.NOBODY, Owner.PACELINE)
 
     def _may_fill(self, directory: str) -> bool:
         return self._copies.find_owner(directory) is not Owner.USER or any(
-            self._plan.find_cache(name) or self._plan.find_role(name) is PathRole.INCLUDED
-            for name in self._find_input_names(directory)
+            self._plan.find_cache(name) or self._overrides_own(name) for name in self._find_input_names(directory)
         )
 
     def _is_in_own_directory(self, path: str) -> bool:
@@ -417,13 +515,16 @@ class PathResolver:
         location = self._copier.locate(path, status) or path
         if location != path and os.path.exists(path):
             self.location_by_path[path] = location
-            what = f"{self._host_name} keeps its own {_format_path(path)}, and the script there reads a new copy"
-            why = "native libraries, such as tokenizers and h5py, would still read the old file"
-            text = format_warning(what, why=why, fix=f"on {self._host_name}, rename {path}")
-            is_opened_input = source == "inputs" and access is Access.READ and not path.endswith(NATIVE_SUFFIXES)
-            is_harmless = is_opened_input or path.endswith(WEIGHT_SUFFIXES)
-            self._client.notify_user(what if is_harmless else text, f"{os.path.dirname(path)} kept")
+            if source == "saved":
+                self._report_kept_file(path)
         return ResolvedPath(location)
+
+    def _report_kept_file(self, path: str) -> None:
+        text = f"{self._host_name} keeps its own {_format_path(path)}, and the script there reads a new copy"
+        if not path.endswith(WEIGHT_SUFFIXES):
+            why = "native libraries, such as tokenizers and h5py, would still read the old file"
+            text = format_warning(text, why=why, fix=f"on {self._host_name}, rename {path}")
+        self._client.notify_user(text, f"{os.path.dirname(path)} kept")
 
     def _copy_batches(
         self, copy: Callable[[dict[str, FileStatus]], None], batches: Iterator[dict[str, FileStatus]]
@@ -440,10 +541,20 @@ class PathResolver:
         is_in_work = is_within(path, self._roots["work"]) and not self._plan.find_cache(name)
         is_in_project = is_in_work or self._copies.is_in_copy(path)
         if not self._plan.is_hidden(name):
-            return self._copies.place(path) if is_in_project else self._copies.link(path)
+            may_stay = is_in_project and not self._is_in_own_data_folder(path, name)
+            return self._copies.place(path) if may_stay else self._copies.link(path)
         self._copies.delete_at_end(path)
         needs_link = is_in_project or name.endswith(NATIVE_SUFFIXES) or self._plan.find_role(name) is PathRole.INCLUDED
         return self._copies.link(path) if needs_link else self._copies.fetched_path(path)
+
+    def _is_in_own_data_folder(self, path: str, name: str) -> bool:
+        """True for an input below a folder of the user's in the project. A later run with ``--data own`` must not find
+        a copy there."""
+        work = self._roots["work"]
+        if not is_within(path, work) or self.find_saved_name(path) or self._plan.find_role(name) is PathRole.INCLUDED:
+            return False
+        folder, has_more, _ = path.removeprefix(f"{work}/").partition("/")
+        return bool(has_more) and self._copies.find_owner(f"{work}/{folder}") is Owner.USER
 
 
 def _without_home(roots: dict[str, str]) -> dict[str, str]:

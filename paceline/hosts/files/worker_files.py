@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -48,6 +48,8 @@ class WorkerFiles(file_sharing.FileSharing):
         host = "" if client.is_on_source else self.host_name
         self.publisher = SavePublisher(client, self._copies, run_start_ns, lambda: Writer(get_rank() or 0, host))
         self._exit_stack = ExitStack()
+        self._resolved_for_forks = dict[str, ResolvedPath]()
+        self._unresolved_paths = list[str]()  # in an isolated fork
 
     def start(self) -> None:
         """Copies the files that must be here before the script starts."""
@@ -94,7 +96,23 @@ class WorkerFiles(file_sharing.FileSharing):
             self._thread_state.is_busy = False
 
     def resolve(self, path: str, access: Access) -> ResolvedPath:
+        if run_in_fork.is_script_copy():
+            if path not in self._resolved_for_forks:
+                self._unresolved_paths.append(path)
+            return self._resolved_for_forks.get(path, ResolvedPath(path))
         return self.call_locked(lambda: self.resolver.resolve(path, access), ResolvedPath(path))
+
+    def take_unresolved_paths(self) -> list[str]:
+        paths, self._unresolved_paths = self._unresolved_paths, []
+        return [] if self.client.is_on_source and not self.client.source.is_after_failover else paths
+
+    def resolve_for_forks(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            with suppress(OSError):
+                self._resolved_for_forks[path] = self.resolve(path, Access.READ)
+
+    def fetch_native_folder(self, path: str, suffix: str) -> bool:
+        return self.call_locked(lambda: self.resolver.fetch_native_folder(path, suffix), False)
 
     def link(self, path: str) -> str:
         """Makes a fetched file readable at its own path, if it may. Returns where the file is."""
@@ -102,6 +120,16 @@ class WorkerFiles(file_sharing.FileSharing):
 
     def list_remote_entries(self, path: str) -> dict[str, bool]:
         return self.call_locked(lambda: self.resolver.list_remote_entries(path), {})
+
+    def list_entries(self, path: str, list_local: Callable[[], list[str]]) -> dict[str, bool | None]:
+        """Returns the entries that the script sees in a directory: entry -> whether it is a directory; None if no other
+        machine has it. Calls ``list_local`` once outdated copies are gone."""
+        if run_in_fork.is_script_copy():
+            self._unresolved_paths.append(path)
+        remote = self.list_remote_entries(path)
+        local = list_local()
+        visible = self.call_locked(lambda: self.resolver.select_visible_entries(path, local, remote), local)
+        return {entry: remote.get(entry) for entry in (*remote, *visible)}
 
     def fetch(self, path: Path) -> Path:
         absolute = abspath(path)

@@ -1,5 +1,6 @@
 """Gives a machine the script and its modules, as they were when the run began. A machine that has the same ones at the
-same paths uses its own; any other runs in a copy, which links to the data that it has."""
+same paths, and no other version of an input, uses its own. Any other runs in a copy, which links to its other data.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +10,23 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 import msgspec
 
+from paceline.core.process.input_fingerprints import MAX_FULLY_HASHED_BYTES, fingerprint_file
 from paceline.core.process.machine_directories import copy_name
-from paceline.hosts.files.file_listing import decide_copy_time
+from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, decide_copy_time, walk_files
 from paceline.network.files.file_protocol import check_names_differ
 from paceline.protocol.drives import has_drive, is_absolute, without_drive
 from paceline.protocol.hosts.file_plan import CopyTime, FilePlan, PathRole, is_within, path_below
 from paceline.starters.copies.cached_copy import CachedCopy, atomic_replace, short_hash
 from paceline.system.operating_system import CAN_SYMLINK
-from paceline.system.paths import abspath, getcwd, join_path, with_slashes
+from paceline.system.paths import abspath, getcwd, join_path, realpath, with_slashes
+
+_MAX_COMPARED_FILES = 1000
+_MAX_COMPARED_BYTES = 200_000_000
 
 
 class SourceFile(msgspec.Struct, frozen=True):
@@ -39,6 +45,8 @@ class Project(msgspec.Struct, frozen=True):
     # The paths of --include-files, with the size and time of those that are files.
     included_paths: dict[str, tuple[int, int] | None] = {}
     argument_paths: tuple[str, ...] = ()  # those of the script's arguments that exist
+    # Of the inputs that are copied before the script starts. Only in a copy can native code get these versions.
+    checksum_by_path: dict[str, str] = {}
 
 
 def describe_project(source_files: Sequence[str], args: Sequence[str], plan: FilePlan) -> Project:
@@ -57,7 +65,26 @@ def describe_project(source_files: Sequence[str], args: Sequence[str], plan: Fil
         tuple(path for path in plan.role_by_path if not any(is_within(each, path) for each in (getcwd(), *sources))),
         {path: _read_version(path) for path, role in plan.role_by_path.items() if role is PathRole.INCLUDED},
         tuple(value for value in values if os.path.exists(value)),
+        _checksum_inputs(plan),
     )
+
+
+def _checksum_inputs(plan: FilePlan) -> dict[str, str]:
+    def is_copied(path: str) -> bool:
+        is_wanted = plan.has_shared_data or plan.find_role(path) is PathRole.INCLUDED
+        return is_wanted and plan.is_prefetched(path) and plan.is_listed(realpath(path))
+
+    checksum_by_path = {}
+    size_bytes = 0
+    # Single files come first, since a folder of samples could use up the limits.
+    tops = sorted(plan.role_by_path, key=os.path.isdir)
+    files = (each for top in tops for each in walk_files(top, UNLIMITED_DEPTH, is_copied) if not each.is_directory)
+    for file in islice(files, _MAX_COMPARED_FILES):
+        is_served = decide_copy_time(plan, file.path) is CopyTime.BEFORE_START
+        if is_served and size_bytes < _MAX_COMPARED_BYTES and (fingerprint := fingerprint_file(file.path)):
+            checksum_by_path[file.path] = fingerprint[0]
+            size_bytes += min(file.size_bytes, MAX_FULLY_HASHED_BYTES)
+    return checksum_by_path
 
 
 @dataclass(frozen=True)
@@ -84,12 +111,15 @@ def copy_project_if_needed(project: Project) -> ProjectPaths:
     """Raises OSError."""
     has_same_sources = all(_has_content(path, source.content) for path, source in project.sources.items())
     has_same_includes = all(_read_version(path) in (None, version) for path, version in project.included_paths.items())
-    if os.path.isdir(project.working_directory) and _is_native(project) and has_same_sources and has_same_includes:
+    outdated = [path for path, checksum in project.checksum_by_path.items() if _has_other_checksum(path, checksum)]
+    has_project = os.path.isdir(project.working_directory) and _is_native(project)
+    if has_project and has_same_sources and has_same_includes and not outdated:
         return ProjectPaths()
-    return copy_project(project)
+    return _copy_project(project, [*project.included_paths, *outdated])
 
 
-def copy_project(project: Project) -> ProjectPaths:
+def _copy_project(project: Project, included: Sequence[str]) -> ProjectPaths:
+    """``included``: the paths for which the first machine's versions are used."""
     check_names_differ(project.sources)
     copy = CachedCopy(project.copy_name)
     group = short_hash(project.working_directory, *list(project.sources)[:1])
@@ -112,12 +142,11 @@ def copy_project(project: Project) -> ProjectPaths:
         with suppress(OSError):  # most machines do not have the script's directory
             own_paths += [join_path(directory, name) for name in os.listdir(directory)]
     for path in sorted(own_paths):  # a directory before its files
-        _link_to_own_path(copy, path, [*project.included_paths])
-    return ProjectPaths(copy.files.root, [path for path in own_data if not _overlaps(path, [*project.included_paths])])
+        _link_to_own_path(copy, path, included)
+    return ProjectPaths(copy.files.root, [path for path in own_data if not _overlaps(path, included)])
 
 
 def _link_to_own_path(copy: CachedCopy, path: str, included: Sequence[str]) -> None:
-    """``included``: the paths for which the first machine's versions are used."""
     if not _overlaps(path, included):
         if not os.path.lexists(copy.path_of(_relative(path))):
             os.symlink(path, copy.files.prepare_path(_relative(path)))
@@ -146,6 +175,11 @@ def _has_content(path: str, content: bytes) -> bool:
     with suppress(OSError):
         return os.path.getsize(path) == len(content) and Path(path).read_bytes() == content
     return False
+
+
+def _has_other_checksum(path: str, checksum: str) -> bool:
+    """False if this machine lacks the file."""
+    return (fingerprint := fingerprint_file(path)) is not None and fingerprint[0] != checksum
 
 
 def _read_version(path: str) -> tuple[int, int] | None:

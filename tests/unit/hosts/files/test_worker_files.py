@@ -100,6 +100,9 @@ class TwoMachines:
     def list_remote(self, name):
         return [*self.other.list_remote_entries(str(self.second / name))]
 
+    def list_entries(self, name):
+        return sorted(self.other.list_entries(str(self.second / name), lambda: os.listdir(self.second / name)))
+
     def list_local(self, name):
         return sorted(path.name for path in (self.second / name).rglob("*") if path.is_file())
 
@@ -123,6 +126,12 @@ def machines(tmp_path, monkeypatch):
         yield both
 
 
+@pytest.fixture
+def cache_variables(monkeypatch):
+    for name in ("HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_DATASETS_CACHE"):
+        monkeypatch.delenv(name, raising=False)
+
+
 def test_next_run_updates_and_deletes_copies_before_script_starts(machines):
     names = ["same", "changed", "deleted", os.fsdecode(b"ma\xdfe\n")]
     for name in names:
@@ -137,21 +146,83 @@ def test_next_run_updates_and_deletes_copies_before_script_starts(machines):
     assert (machines.second / "data/same").stat().st_ino == inode
 
 
-def test_copy_that_user_has_edited_stays(machines):
-    write(machines.first / "a.csv", "first")
-    machines.start_run("read('a.csv')")
-    write(machines.second / "a.csv", "edited")
-    machines.start_run("read('a.csv')")
-    assert machines.read("a.csv") == "edited"
+@pytest.mark.parametrize("own_text", ["slope -3", "slope 4"])
+@pytest.mark.parametrize("options", [{}, {"data": "own"}, {"exclude_files": ("a.csv",)}])
+def test_own_file_stays_and_is_read_only_on_request(machines, own_text, options):
+    write(machines.first / "a.csv", "slope 3")
+    write(machines.second / "a.csv", own_text)
+    machines.start_run("read('a.csv')", **options)
+    assert machines.read("a.csv") == (own_text if options else "slope 3")
+    assert ((machines.second / "a.csv").read_text(), machines.warnings) == (own_text, [])
 
 
-def test_own_directory_gets_only_files_that_script_opens(machines):
-    write(machines.first / "shards/0", "zero")
-    write(machines.second / "shards/1", "one")
+def test_equal_own_files_do_not_travel_and_hide_no_changed_one(machines):
+    names = [f"labels/{number}.txt" for number in range(100)]
+    for name in names:
+        write(machines.first / name, "1")
+    for name in names:
+        write(machines.second / name, "0" if name == names[70] else "1")
+    for _ in range(2):
+        machines.start_run()
+        assert {*map(machines.read, names)} == {"1"}
+        assert [path.name for path in machines.homes[1].glob("cache/paceline/*/fetched/**/*.txt")] == ["70.txt"]
+
+
+def test_first_machines_version_is_read_after_failover_too(machines):
+    write(machines.first / "a.csv", "new")
+    write(machines.second / "a.csv", "older")
+    machines.start_run()
+    machines.read("a.csv")
+    machines.start_run(is_after_failover=True)
+    assert machines.read("a.csv") == "new"
+
+
+def test_own_directory_lists_first_machines_files_and_keeps_no_copy(machines):
+    write(machines.first / "shards/0.bin", "zero")
+    for name in ("1.bin", "index.json"):
+        write(machines.second / "shards" / name, "own")
     machines.start_run("read('shards')")
-    assert machines.other.list_remote_entries(str(machines.second / "shards")) == {}
-    assert machines.read("shards/0", Access.STAT) is None
-    assert machines.read("shards/0") == "zero"
+    assert (machines.list_entries("shards"), machines.read("shards/0.bin")) == (["0.bin", "index.json"], "zero")
+    machines.start_run("read('shards')", data="own")
+    assert machines.list_entries("shards") == ["1.bin", "index.json"]
+
+
+def test_own_data_is_read_if_first_machine_has_none(machines):
+    write(machines.first / "images/README.md", "on the server")
+    write(machines.second / "images/1.png", "own")
+    machines.start_run("read('images')")
+    assert (machines.list_entries("images"), machines.read("images/1.png")) == (["1.png", "README.md"], "own")
+
+
+def test_later_run_updates_folder_of_native_reader_before_script_starts(machines):
+    for name in ("a/1.raw", "a/2.raw", "notes.txt"):
+        write(machines.first / "scans" / name, "old")
+    machines.start_run()
+    assert machines.other.fetch_native_folder(str(machines.second / "scans"), ".raw")
+    assert machines.list_local("scans") == ["1.raw", "2.raw"]
+    (machines.first / "scans/a/2.raw").rename(machines.first / "scans/3.raw")
+    machines.start_run()
+    assert machines.list_local("scans") == ["1.raw", "3.raw"]
+
+
+def test_newest_cached_revision_of_data_set_is_first_machines(machines, cache_variables):
+    version = "cache/huggingface/datasets/me___rows/default/0.0.0"
+    for home, revision, time_s in ((0, "new", 2000), (0, "old", 1000), (1, "old", 3000), (1, "own", 4000)):
+        write(machines.homes[home] / version / revision / "dataset_info.json", "{}")
+        os.utime(machines.homes[home] / version / revision, (time_s, time_s))
+    machines.start_run()
+    paths = [machines.homes[1] / version / name for name in machines.list_entries(f"{machines.homes[1]}/{version}")]
+    times_ns = {path.name: machines.other.resolve(str(path), Access.STAT).remote.mtime_ns for path in paths}
+    assert times_ns == {"new": 2000 * 10**9, "old": 1000 * 10**9}
+
+
+def test_linked_cache_gets_first_machines_revision_of_model(machines, cache_variables):
+    write(machines.homes[0] / "cache/huggingface/hub/models--a--b/refs/main", "new")
+    write(own := machines.homes[1] / "disk/hub/models--a--b/refs/main", "old")
+    (machines.homes[1] / "cache").mkdir()
+    (machines.homes[1] / "cache/huggingface").symlink_to("../disk")
+    machines.start_run()
+    assert machines.read(own) == "new"
 
 
 def test_earlier_output_travels_only_when_read(machines):
@@ -475,9 +546,7 @@ def test_clean_removes_links_of_killed_run(machines):
     assert not (machines.homes[1] / "sets").exists()
 
 
-def test_tokenizer_arrives_with_snapshot_directory(machines, monkeypatch):
-    for name in ("HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"):
-        monkeypatch.delenv(name, raising=False)
+def test_tokenizer_arrives_with_snapshot_directory(machines, cache_variables):
     snapshot = "cache/huggingface/hub/models--a--b/snapshots/1"
     for name in ("tokenizer.json", "tf_model.h5"):
         write(machines.homes[0] / snapshot / name, "")
@@ -536,7 +605,7 @@ def test_many_small_files_of_one_kind_travel_in_background(machines, pattern):
         assert machines.list_local("images") == [Path(name).name for name in expected]
 
 
-def test_file_of_earlier_run_in_own_project_gives_warning_once_deleted_on_first(machines):
+def test_file_of_earlier_run_in_own_project_is_not_seen_once_deleted_on_first(machines):
     machines.start_run(is_main_second=True)
     machines.save_on_second("last.pt", "weights")
     machines.end_run()
@@ -545,10 +614,9 @@ def test_file_of_earlier_run_in_own_project_gives_warning_once_deleted_on_first(
     assert (machines.read("last.pt"), machines.warnings) == ("weights", [])
     (machines.first / "last.pt").unlink()
     machines.start_run()
-    assert (machines.read("last.pt"), machines.warnings) == (
-        "weights",
-        ["warning: node7 reads last.pt of an earlier run"],
-    )
+    assert (machines.read("last.pt"), machines.exists("last.pt")) == (None, False)
+    assert "last.pt" not in machines.list_entries("")
+    assert (machines.second / "last.pt").read_text() == "weights"
 
 
 def test_files_arrive_without_writable_cache(machines, tmp_path, monkeypatch):

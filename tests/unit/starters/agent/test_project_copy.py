@@ -26,7 +26,8 @@ def work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def describe(*sources: str, args: tuple[str, ...] = (), roles: dict[Path, PathRole] | None = None) -> Project:
     role_by_path = {str(path): role for path, role in (roles or {}).items()}
     paths = frozenset(map(os.path.abspath, sources))
-    return describe_project(sources, args, FilePlan({}, role_by_path, (), (), True, paths, dict.fromkeys(paths, False)))
+    listed = dict.fromkeys([*paths, *role_by_path], False)
+    return describe_project(sources, args, FilePlan({}, role_by_path, (), (), True, paths, listed))
 
 
 def test_machine_with_same_sources_needs_no_copy(work: Path) -> None:
@@ -47,6 +48,16 @@ def test_other_version_of_included_file_is_not_linked(work: Path) -> None:
     (work / "labels.csv").write_text("older")
     copy = Path(copy_project_if_needed(project).translate(str(work)))
     assert sorted(path.name for path in copy.iterdir()) == ["models", "train.py"]
+
+
+@pytest.mark.parametrize("role", [PathRole.PREFETCHED, PathRole.INCLUDED])
+def test_input_with_other_content_is_not_linked(work: Path, role: PathRole) -> None:
+    project = describe("train.py", roles={work / "models": role})
+    (work / "models/net.py").write_text("new")
+    assert copy_project_if_needed(project) == ProjectPaths()
+    (work / "models/net.py").write_text("old")
+    copy = Path(copy_project_if_needed(project).translate(str(work)))
+    assert [(copy / name).exists() for name in ("labels.csv", "models/net.py")] == [True, False]
 
 
 def test_arguments_name_copy_unless_machine_has_that_data(work: Path, tmp_path: Path) -> None:
