@@ -56,7 +56,7 @@ class RunProgress:
         self._max_epochs = job.epochs
         self._max_steps = job.steps
         self._is_ddp_script = job.is_ddp_script
-        self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
+        self._steps_per_record = job.pace.local_steps
         if "pace" in job.auto_options:  # the run may have restarted with local steps
             self._steps_per_record = max(self._steps_per_record, MIN_AUTO_PERIOD)
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``

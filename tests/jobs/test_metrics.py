@@ -33,8 +33,8 @@ def steps(merger: MetricsMerger, *, everything: bool = False) -> list[int]:
 
 def test_row_is_packed_in_order_of_fields() -> None:
     packed = row(3, 2, epoch=1, time_s=9.5, loss_sum=6.0, loss_samples=4.0, samples=5.0, computing_s=0.25)
-    assert ROW_STRUCT.unpack(packed) == (3.0, 2.0, 1.0, 9.5, 1.0, 6.0, 4.0, 5.0, 0.25, *[0.0] * 10)
-    assert ROW_STRUCT.size == 152
+    assert ROW_STRUCT.unpack(packed) == (3.0, 2.0, 1.0, 9.5, 1.0, 6.0, 4.0, 5.0, 0.25, *[0.0] * 11)
+    assert ROW_STRUCT.size == 160
 
 
 def test_step_is_reported_after_all_contributors() -> None:

@@ -99,6 +99,25 @@ def test_metrics_count_only_trained_samples(habit: str, pace: str) -> None:
     assert sum(metric.samples for metric in ready + late) == num_trained
 
 
+@pytest.mark.parametrize("elsewhere", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_async_periods_of_unequal_length_report_the_steps_taken(elsewhere: bool) -> None:
+    def body(run: Any) -> int:
+        model = nn.Linear(1, 1)
+        model, optimizer, loader = run.wrap(
+            model, optim.SGD(model.parameters(), lr=0.01), DataLoader(torch.ones(30, 1))
+        )
+        for _ in range(3):
+            for x in loader:
+                model(x).sum().backward()
+                optimizer.step()
+        run.barrier()
+        assert run.step == 45
+        return 0
+
+    ready, late, _ = run_and_merge(body, "async:8", elsewhere=elsewhere)
+    assert (ready + late)[-1].step == 45
+
+
 def test_metrics_count_batches_that_are_read_before_zero_grad() -> None:
     def body(run: Any) -> int:
         model = nn.Linear(1, 1)

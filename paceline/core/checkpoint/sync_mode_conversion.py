@@ -11,7 +11,8 @@ from paceline.protocol.step_units import RunSteps, counts_periods
 
 
 def count_finished_steps(state: Mapping[str, Any]) -> RunSteps:
-    """Returns the step count for ``--steps`` and metrics. With ``async:H``, ``state["step"]`` counts periods."""
+    """Returns the step count for ``--steps`` and metrics. With ``async:H``, ``state["step"]`` counts periods in
+    checkpoints of version 0.8.0 and earlier."""
     if not counts_periods(parse_pace(state["pace"])):
         return RunSteps(state["step"])
     workers = state.get("initial_workers", state["workers"])  # version 0.6.0 has not saved it

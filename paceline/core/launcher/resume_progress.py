@@ -34,7 +34,9 @@ def last_recorded_step(state: dict[str, Any], job: Job) -> int:
         if "leading" in state and state["exchanges"]:
             return int(state["leading"][1])  # the number of steps, summed over the script's models
         return int(state["exchanges"][0]["number"]) if state["exchanges"] else 0
-    return int(state["step"]) if counts_periods(job.pace) else count_finished_steps(state)
+    if counts_periods(job.pace):
+        return int(state["leading"][1] if "leading" in state else state["step"])
+    return count_finished_steps(state)
 
 
 def restarted_epoch_warning(state: dict[str, Any], job: Job) -> str:

@@ -1,6 +1,6 @@
 """Defines the metrics that a worker sends to the launcher, and their totals.
 
-For each step, each worker sends 19 float64 values: the fields of ``StepMetricsRow``, without ``stepped``.
+For each step, each worker sends 20 float64 values: the fields of ``StepMetricsRow``, without ``stepped``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import astuple, dataclass, fields
 from operator import attrgetter
 
-ROW_STRUCT = struct.Struct("=19d")
+ROW_STRUCT = struct.Struct("=20d")
 
 
 @dataclass(slots=True)
@@ -37,6 +37,7 @@ class StepMetricsRow:
     uncounted_wait_s: float = 0.0  # a wait for workers that may still be starting; not in ``waiting_s``
     network_s: float = 0.0  # the part of ``exchanging_s`` that is due to the network; the launcher sets it
     lr_scale: float = 0.0  # the factor of ``--scale-lr``; 0 without that option
+    num_run_steps: int = 0  # with ``async:H``: the run's steps once this period was sent; otherwise 0
 
     def pack(self) -> bytes:
         return ROW_STRUCT.pack(*_packed_fields(self))
@@ -46,6 +47,7 @@ class StepMetricsRow:
         self.epoch = max(self.epoch, other.epoch)
         self.time_s = max(self.time_s, other.time_s)
         self.steps = max(self.steps, other.steps)
+        self.num_run_steps = max(self.num_run_steps, other.num_run_steps)
         self.global_samples = max(self.global_samples, other.global_samples)
         self.lr_scale = max(self.lr_scale, other.lr_scale)
         self.loss_sum += other.loss_sum

@@ -216,7 +216,9 @@ class MetricsMerger:
         total, *others = merged.rows
         for row in others:
             total.merge(row)
-        if not is_late:
+        if total.num_run_steps:  # the periods of ``async:H`` differ in length
+            self._num_steps = max(self._num_steps, int(total.num_run_steps))
+        elif not is_late:
             # Raise the step count to at least the step's number, since a killed worker may have left steps unreported.
             self._num_steps = max(self._num_steps + int(total.steps), step)
         samples = total.samples

@@ -18,7 +18,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.worker_signals import interrupt_script
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol import messages
-from paceline.protocol.step_units import RunSteps
+from paceline.protocol.step_units import RunSteps, counts_periods
 from paceline.protocol.stopping import LOSS_CHECK_INTERVAL, StopRules
 from paceline.protocol.update_log import LogEntry
 
@@ -219,24 +219,30 @@ class TrainingTermination:
         progress = self._progress
         pushes_per_step = self._progress.pushes_per_step
         version = progress.primary_optimizer.to_global_step(entry.param_version)
+        num_new_steps = 0
         for loss, samples, steps in progress.primary_optimizer.dist_optimizer.memory.worker_losses(entry.members):
             stop_stats.loss_sum += loss
             stop_stats.num_samples += samples
             stop_stats.total_steps += steps
+            num_new_steps += int(steps)
         for member in entry.members:
             self._run_state.trained_samples[member] += self._run_state.last_gradient_samples[member]
-        reason = self._stop_rules.check_step_limit(
-            RunSteps(version if self._pace.quorum else int(stop_stats.total_steps) // progress.num_initial_workers)
-        )
+        total_steps = int(stop_stats.total_steps) if not self._pace.quorum else 0
+        num_steps = RunSteps(version if self._pace.quorum else total_steps // progress.num_initial_workers)
+        reason = self._stop_rules.check_step_limit(num_steps)
+        previous_step = (version - 1) // pushes_per_step
         step = version // pushes_per_step
+        if counts_periods(self._pace):
+            previous_step = (total_steps - num_new_steps) // pushes_per_step
+            step = num_steps
+            progress.step_metrics.num_run_steps = num_steps
         is_requested = (
             self._checkpointer.is_time_based
             and progress.primary_optimizer.dist_optimizer.memory.requested_action(entry.members) == ACTION_SAVE
         )
-        if is_requested or version % pushes_per_step == 0:
-            self._checkpointer.schedule_if_due(
-                version, step - 1, step, with_shared_state=True, is_requested=is_requested
-            )
+        self._checkpointer.schedule_if_due(
+            version, previous_step, step, with_shared_state=True, is_requested=is_requested
+        )
         if reason is None and version % (LOSS_CHECK_INTERVAL * pushes_per_step) == 0:
             reason = self._check_accumulated_loss()
         self._end_all_workers(reason)
@@ -340,7 +346,7 @@ class TrainingTermination:
                 checkpoint_id = _LAST_CHECKPOINT_ID if checkpoint_id else 0
                 saves_shared = True
             self._checkpointer.schedule_checkpoint(
-                checkpoint_id, self._progress.step_number, with_shared_state=saves_shared
+                checkpoint_id, self._progress.num_finished_steps, with_shared_state=saves_shared
             )
         self.end_training(messages.INTERRUPTED, _INTERRUPTED)
         self._is_interrupt_pending = True
@@ -361,7 +367,7 @@ class TrainingTermination:
                 for dist_optimizer in self._dist_optimizers:
                     dist_optimizer.refresh_parameters()  # brings the step count up to date with other workers' steps
             self._checkpointer.schedule_checkpoint(
-                _LAST_CHECKPOINT_ID, self._progress.step_number, with_shared_state=with_shared_state
+                _LAST_CHECKPOINT_ID, self._progress.num_finished_steps, with_shared_state=with_shared_state
             )
 
     def raise_if_interrupted(self) -> None:

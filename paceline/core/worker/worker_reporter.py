@@ -45,7 +45,7 @@ class WorkerReporter:
             progress.has_stepped_on_batch and progress.batch_dropped
         ):
             return
-        step = progress.step_metrics.step if progress.step_metrics.stepped else progress.step_number
+        step = progress.metrics_step
         if loss is not None:
             progress.log_loss(loss)
             self._step_loss_check.record_loss(loss, step + (not progress.step_metrics.stepped), progress.epoch)

@@ -19,7 +19,6 @@ from paceline.config import config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import PacelineError, format_warning
 from paceline.events import Summary
-from paceline.paces import parse_pace
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.copies.job_identity import JobIdentity, identify_saved_run
 
@@ -118,15 +117,9 @@ def read_final_step_if_done(directory: Path) -> int | None:
 def missing_last_step_warning(directory: Path, checkpoint_step: int | None) -> str:
     """Returns a warning if the run is done but its copy has only a checkpoint of an earlier step; else ""."""
     summary = _read_summary_if_done(directory)
-    if summary is None or checkpoint_step is None:
+    if summary is None or checkpoint_step is None or checkpoint_step >= summary.steps:
         return ""
-    pace = parse_pace(summary.pace)
-    # With async:H, a checkpoint's step count is in units of H local steps.
-    num_steps = pace.local_steps if pace.applies_on_arrival else 1
-    step = checkpoint_step * num_steps
-    if step + num_steps > summary.steps:
-        return ""
-    what = f"run {directory.name!r} has finished after step {summary.steps}, but its copy has step {step}"
+    what = f"run {directory.name!r} has finished after step {summary.steps}, but its copy has step {checkpoint_step}"
     return format_warning(what, why="no checkpoint of the last step was saved or copied")
 
 

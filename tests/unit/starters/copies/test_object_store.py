@@ -417,7 +417,7 @@ def test_finished_run_without_last_step_says_so(faulty: str, run: Path, tmp_path
         assert "has finished after step 99, but its copy has step 5" in text
 
 
-@pytest.mark.parametrize(("pace", "step"), [("sync", 99), ("local:4", 99), ("async:4", 24)])
+@pytest.mark.parametrize(("pace", "step"), [("sync", 99), ("local:4", 99), ("async:4", 99)])
 def test_last_step_is_recognized_at_each_pace(pace: str, step: int, run: Path) -> None:
     (run / "summary.json").write_bytes(msgspec.json.encode(msgspec.structs.replace(SUMMARY, pace=pace)))
     assert [bool(missing_last_step_warning(run, saved)) for saved in (step - 1, step)] == [True, False]
