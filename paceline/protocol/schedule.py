@@ -109,6 +109,9 @@ class PatternProgress(NamedTuple):
     last_call: int = 0
     last_gap: int = 0  # 0 if ``last_call`` is only where this process has begun the loop
     num_early_calls: int = 0
+    # Until the pattern is known: the epochs since the scheduler's first call, including the current one. 0 unless that
+    # call came with the loop's first optimizer step, and the script has called it in each epoch since.
+    num_epochs_with_calls: int = 0
 
     @property
     def has_pattern(self) -> bool:
@@ -159,7 +162,10 @@ class PatternProgress(NamedTuple):
             if gap > 1 and (gap == self.last_gap or 0 < self.last_gap == self.last_call < gap):
                 return progress._with_interval(gap, num_steps_ahead=1)
             is_interval = is_at_first_step and not (self.last_call or self.num_steps)
-            return progress._replace(pattern=pattern._replace(first_call=self.batch * is_interval))
+            return progress._replace(
+                pattern=pattern._replace(first_call=self.batch * is_interval),
+                num_epochs_with_calls=max(self.num_epochs_with_calls, int(is_interval)),
+            )
         is_early = self.last_gap > 0 and gap < pattern.interval
         if (self.batch - pattern.first_call) % pattern.interval:
             is_last = is_early and (self.last_call - pattern.first_call) % pattern.interval == 0
@@ -174,6 +180,8 @@ class PatternProgress(NamedTuple):
         count, _ = pattern.count_calls(self.start, self.last_call)
         # The script may have begun to call this scheduler in mid-epoch.
         steps_at_start = min(self.steps_at_start, self.num_steps + num_steps_ahead - count)
+        if self.num_epochs_with_calls > 1 and self.has_drifted:  # the earlier epochs had too few calls to learn from
+            steps_at_start = max(steps_at_start, (self.num_epochs_with_calls - 1) * (self.length // interval))
         return self._replace(pattern=pattern._replace(steps_at_origin=steps_at_start), steps_at_start=steps_at_start)
 
     def after_batch(self, position: SchedulePosition) -> PatternProgress:
@@ -190,7 +198,9 @@ class PatternProgress(NamedTuple):
         known = merge_pattern_progress([self._replace(has_drifted=has_drifted), peers], end)
         fresh = PatternProgress(end, self.num_steps, self.num_steps, self.length, CallPattern(), self.is_regular)
         if known is None:
-            return fresh._replace(has_drifted=has_drifted)
+            is_whole = self.num_steps > self.steps_at_start and end - self.start - self.offset == self.length
+            num_epochs = self.num_epochs_with_calls + 1 if self.num_epochs_with_calls and is_whole else 0
+            return fresh._replace(has_drifted=has_drifted, num_epochs_with_calls=num_epochs)
         count, has_remainder = known.pattern.count_calls(known.start, end - known.start - known.offset)
         if known.start == end:  # a peer has begun the next epoch
             _, has_remainder = known.pattern.count_calls(self.start, end - self.start - self.offset)
@@ -315,7 +325,7 @@ class SchedulerProgress(NamedTuple):
         return self.after_steps(steps)._replace(call_lag=self.call_lag - steps)
 
     def after_break(self, *, is_called: bool, is_counted: bool) -> SchedulerProgress:
-        """The run counts the batch of a ``break`` if it was leased or stepped on, and the script may or may not have
+        """The run counts the batch of a ``break`` if it was stepped on, and the script may or may not have
         called the scheduler in it. The scheduler must not make up for the difference."""
         periodic = self.periodic
         if periodic is not None and not is_called:
@@ -342,9 +352,26 @@ class SchedulerProgress(NamedTuple):
         count = self.periodic.pattern.calls_per_epoch if self.periodic and self.periodic.has_pattern else float
         return count(length) / max(count(self.size.length), 1)
 
+    def possible_size_ratios(self, length: int) -> set[float]:
+        """Returns by how much the script may have resized its schedule for epochs of ``length`` batches. It may count
+        a step for the remainder, although no worker has had one yet."""
+        ratios = {self.ratio_of_steps(length)}
+        if self.periodic and self.periodic.has_pattern and self.periodic.pattern.remainder is Remainder.UNKNOWN:
+            count = self.periodic.pattern._replace(remainder=Remainder.STEPPED).calls_per_epoch
+            ratios.add(count(length) / max(count(self.size.length), 1))
+        return ratios
+
     def resized(self, size: SchedulerSize, steps_at_start: int) -> SchedulerProgress:
         periodic = self.periodic and self.periodic.resized(size.length, size.num_extra_steps, steps_at_start)
         position = size.epoch_start + size.num_extra_steps
+        return self._replace(position=position, periodic=periodic, size=size)
+
+    def resized_before_pattern(self, size: SchedulerSize, num_steps_in_epoch: int) -> SchedulerProgress:
+        """Like ``resized``, for a scheduler that keeps its count until the script's calls have shown a pattern."""
+        periodic = self.periodic and self.periodic._replace(
+            length=size.length, offset=size.num_extra_steps, has_drifted=True
+        )
+        position = size.epoch_start + size.num_extra_steps + num_steps_in_epoch
         return self._replace(position=position, periodic=periodic, size=size)
 
     def with_streak_of_peer(self, peer: SchedulerProgress) -> SchedulerProgress:
@@ -373,6 +400,7 @@ class SchedulerCount(NamedTuple):
         num_calls = (1 if progress.is_per_batch else rate) * is_trained
         if (periodic := progress.periodic) is not None and not progress.is_per_batch:
             num_calls = num_calls or (is_trained and periodic.is_call_due)
+            periodic = periodic._replace(has_drifted=periodic.has_drifted or periodic.batch > periodic.length)
             progress = progress._replace(periodic=periodic.after_call(True) if num_calls else periodic)
         if num_calls and progress.is_stepped_by_run and not is_last:
             return SchedulerCount(self.steps, progress.after_skipped_call())  # it will follow the run by itself

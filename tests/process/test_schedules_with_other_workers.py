@@ -55,6 +55,15 @@ def test_falling_schedule_stopped_by_own_count_is_right_or_warns(change: str, tm
     assert sum("by its own count of steps" in text for text in outcome.warnings) == is_wrong
 
 
+@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.parametrize("schedule", SIZED_SCHEDULES)
+@pytest.mark.parametrize("loop", ["each_batch", "step_at_last_batch"])
+def test_schedule_is_resized_after_stop_in_first_step(loop: str, schedule: str, workers: int, tmp_path: Path) -> None:
+    stop = Fault("ctrl_c", workers, epoch=0, num_visits_before=0)
+    plan = JobPlan(steps=BATCHES, schedule=schedule, faults=(stop,), **LOOPS[loop])
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
 def test_batches_after_last_local_step_count_for_schedule(tmp_path: Path) -> None:
     loop = {"accumulated": 4, "remainder": "global_counter"}
     plan = JobPlan(steps=BATCHES, pace="local:3", schedule="sized_lambda", faults=(CHANGES["departure"],), **loop)

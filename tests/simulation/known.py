@@ -34,15 +34,3 @@ JOINERS_JOIN_WITHIN_THE_BOUND = True
 RESUMED_ARE_KILLED_AT_ONCE = True
 # A death gives back batches while a step that it is in is not over, and frees who waits for them at the tail.
 DEATHS_FREE_TAILS = True
-
-# Schedulers. The README says what goes wrong in each case.
-# A resume with another number of workers, from the first epoch or while the run lacks the step of a remainder.
-SCHEDULES_ARE_RESIZED_EARLY = False
-# A warm-up with accumulation whose first missing call is in the batch of a ``break``, also not in lockstep.
-WARM_UPS_STOP_AT_BREAK = False
-# ``break`` before the step of a leased batch.
-LEASED_LOOPS_BREAK_BEFORE_STEP = False
-# ``break`` with ``async:H``.
-ASYNC_PERIODS_END_BY_BREAK = False
-# Leases and ``break``, in a script that accumulates and also steps at its last batch.
-LEASED_LOOPS_BREAK_AFTER_EARLY_STEP = False

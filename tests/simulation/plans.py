@@ -292,21 +292,7 @@ def _with_learning_rate(plan: Plan, rare: random.Random) -> Plan:
         plan = replace(plan, warm_up_steps=steps, counts_warm_up_calls=rare.random() < 0.5, kill_every=None)
     elif plan.resume_workers == plan.workers and rare.random() < 0.4:
         plan = replace(plan, rising_steps=steps)
-    plan = replace(plan, checkpoint_every=rare.randint(1, 2 * plan.steps_per_epoch) if has_resume else None)
-    return _without_known_scheduler_failures(plan)
-
-
-def _without_known_scheduler_failures(plan: Plan) -> Plan:
-    if plan.leased and not known.LEASED_LOOPS_BREAK_BEFORE_STEP:
-        plan = replace(plan, breaks_before_step=False)
-    if plan.leased and plan.batch_limit and not known.LEASED_LOOPS_BREAK_AFTER_EARLY_STEP:
-        plan = replace(plan, steps_at_last_batch=False)
-    if plan.batch_limit and isinstance(plan.pace, Async) and not known.ASYNC_PERIODS_END_BY_BREAK:
-        plan = replace(plan, pace=Async())
-    breaks_after_interval = plan.batch_limit and plan.interval > 1 and not plan.breaks_before_step
-    if breaks_after_interval and not plan.is_in_lockstep and not known.WARM_UPS_STOP_AT_BREAK:
-        plan = replace(plan, warm_up_steps=0)
-    return plan
+    return replace(plan, checkpoint_every=rare.randint(1, 2 * plan.steps_per_epoch) if has_resume else None)
 
 
 def _with_rare_script_actions(plan: Plan, rare: random.Random) -> Plan:

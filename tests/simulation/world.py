@@ -294,16 +294,8 @@ class World:
         run_state.wake_all_futex_waiters()
 
     def _stop_if_saved(self) -> None:
-        if not self.store.documents:
-            return
-        plan, checkpoint_id = self.plan, self.store.checkpoint_id
-        is_in_first_epoch = not any(epoch for epoch, _ in self.claims.saved[checkpoint_id])
-        has_remainder = plan.steps_at_last_batch and plan.initial_length % plan.interval
-        is_early = is_in_first_epoch or (has_remainder and 0 not in self.claims.epochs_with_remainder)
-        has_added_workers = any(f"worker-{rank}" in self.store.documents for rank in range(plan.workers, plan.places))
-        has_other_workers = has_added_workers or plan.resume_workers != plan.workers
-        if not (has_other_workers and is_early) or known.SCHEDULES_ARE_RESIZED_EARLY:
-            self._stop(checkpoint_id, self.store.documents["state"])
+        if self.store.documents:
+            self._stop(self.store.checkpoint_id, self.store.documents["state"])
 
     def _stop(self, checkpoint_id: int, state: bytes) -> None:
         """There is a checkpoint; some time later the run is stopped."""

@@ -183,6 +183,15 @@ class LeaseTable:
         words[_NUM_STARTED] += is_held
         return is_held
 
+    def skip_last_started(self, worker: int) -> None:
+        """Leaves the worker's current batch out of the epoch: it neither counts as trained on, nor is it released."""
+        words = self._words
+        start = self._worker_offset(worker)
+        position = words[start + _FIRST_UNSTARTED] - 1
+        if position >= words[start + _FIRST_UNCOMMITTED] and not words[start + 4 + position % RING_SIZE] & _STOLEN:
+            words[start + 4 + position % RING_SIZE] |= _STOLEN
+            words[_NUM_STARTED] -= 1
+
     def cancel_last_lease(self, worker: int) -> None:
         self._words[self._worker_offset(worker) + _RING_END] -= 1
 

@@ -509,16 +509,19 @@ class EpochTracker:
                 self._components.leases[loader].release_leases(trained=True)
             return False
         steps = self._progress.num_worker_steps - record.loop.step_count_at_start
+        trained = outcome is LoopOutcome.TRAINED
+        # If a restarted script has reached ``break`` in its replay, the batch that it has read is still untrained.
+        had_real_batch = record.loop.batch_count_at_last_batch > record.loop.batch_count_at_start
+        if is_leased and self._components.restart_recorder.is_last_batch_unused(loader):
+            self._components.restart_recorder.mark_last_batch_unused()
+            if trained and had_real_batch and not self._termination.finished:
+                self._components.leases[loader].skip_current_batch()
         # A resumed worker may have local steps from before the checkpoint.
         if steps or (record.loop.may_be_empty and record.loop.in_training_mode and record.is_training):
             self._components.local_step_flusher.flush_local_steps()
         self._progress.queue_step_metrics()
         self._progress.discard_pending_loss()
-        trained = outcome is LoopOutcome.TRAINED
         if is_leased:
-            # If a restarted script has reached ``break`` in its replay, the batch that it has read is still untrained.
-            had_real_batch = record.loop.batch_count_at_last_batch > record.loop.batch_count_at_start
-            self._components.restart_recorder.mark_last_batch_unused(loader)
             self._components.leases[loader].release_leases(
                 trained=trained and had_real_batch, is_finished=self._termination.finished
             )

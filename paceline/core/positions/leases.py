@@ -102,6 +102,11 @@ class WorkerLeases:
         with self._lock:
             self.lease_table.cancel_last_lease(self._rank)
 
+    def skip_current_batch(self) -> None:
+        """Leaves out the batch that the script has read only to leave its loop with ``break``."""
+        with self._lock:
+            self.lease_table.skip_last_started(self._rank)
+
     def commit(self) -> None:
         """Counts all batches that the script has read as trained on."""
         with self._lock:

@@ -158,9 +158,9 @@ class RunSchedule:
             # By the record, since an overlapped average ends at any time.
             num_counted = position.num_lockstep_steps if position.is_in_lockstep else num_own
             num_included = loop.num_batches - loop.place_in_shard + num_counted
-            if self._job.pace.averages_parameters and not position.is_in_lockstep:
-                # Expect no more batches from workers that are ahead: they may ``break``, and schedulers cannot rewind.
-                num_workers = max(num_workers - sum(count > num_own for count in shard_counts), 1)
+        if not (self._job.pace.sends_gradients or position.is_in_lockstep or loader in self._leases) and is_current:
+            # Expect no more batches from workers that are ahead: they may ``break``, and schedulers cannot rewind.
+            num_workers = max(num_workers - sum(count > num_own for count in shard_counts), 1)
         num_extra_steps = -(-position.batch_offset // position.batches_per_step)
         length = self._epoch_length(position, loop.size)
         loop.progress = EpochProgress(
@@ -191,6 +191,9 @@ class RunSchedule:
         with self._lock:
             position = self.record.read(loader)
             num_untrained = table.num_started_in_epoch - table.num_trained_in_epoch(position.epoch)
+        # Each other worker may have started a batch only to ``break``. With N workers, rounding down allows for that.
+        num_added_workers = max(run.num_workers - run.batches_per_step, 0)
+        num_untrained = max(num_untrained - num_added_workers, min(num_untrained, 1))
         return run._replace(num_batches=position.num_batches + num_untrained, num_own_batches=None)
 
     def end_shard(self, loader: int) -> None:

@@ -93,12 +93,14 @@ class RestartRecorder:
         self._num_steps_at_record = self._progress.num_worker_steps
         self._write(RestartRecord(*fields, period_start, self._record.kept_numbers, self._record.kept_position))
 
-    def mark_last_batch_unused(self, loader: int) -> None:
-        """Records that no step has followed the last leased batch, if that is so. Called before the end of a loop
-        counts all batches as trained on, including one at which the script has left with ``break``."""
+    def is_last_batch_unused(self, loader: int) -> bool:
+        """True if the script has left its loop over ``loader`` with ``break``, before a step on the last batch."""
         has_stepped = self._progress.num_worker_steps != self._num_steps_at_record
-        if not has_stepped and loader_from_epoch_id(self._record.data_position[0]) == loader:
-            self._write(replace(self._record, num_leased_batches=0))
+        return not has_stepped and loader_from_epoch_id(self._record.data_position[0]) == loader
+
+    def mark_last_batch_unused(self) -> None:
+        """Records that no step has followed the last leased batch, although the end of its loop moves past it."""
+        self._write(replace(self._record, num_leased_batches=0))
 
     def _write(self, record: RestartRecord) -> None:
         self._record = record

@@ -139,7 +139,7 @@ class ScheduleRestorer:
         is_trained = self._is_batch_trained(record)
         num_epochs = min(self._progress.num_finished_epochs, self._num_epochs_at_first_restore)
         was_left_by_break = bool(record.data_position[0]) and record.num_finished_epochs < num_epochs
-        is_last = was_left_by_break and (is_trained or self._context.job.assign == "lease")
+        is_last = was_left_by_break and is_trained
         counts = record.scheduler_counts
         # A record from before the process's first step has no rates yet.
         rates = record.scheduler_step_rates or _first_known_rates(

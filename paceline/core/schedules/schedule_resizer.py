@@ -55,20 +55,29 @@ class ScheduleResizer:
         replayer = self._replayers.get(id(scheduler))
         if not progress.size.length and self._checker is not None:  # version 0.6.0 has not saved it
             progress = progress._replace(size=SchedulerSize(round(size.length * self._checker.worker_ratio)))
-        ratio = progress.ratio_of_steps(size.length)
-        has_other_length = progress.follows_run and progress.size.length not in (0, size.length)
+        has_calls_in_batches = progress.periodic is not None and progress.periodic.num_epochs_with_calls > 0
+        may_follow_run = progress.follows_run or has_calls_in_batches or not getattr(scheduler, "last_epoch", 0)
+        has_other_length = may_follow_run and progress.size.length not in (0, size.length)
         # A LambdaLR hides its total number of steps in a function, so it may depend on the loader's length.
         has_function = any(hasattr(each, "lr_lambdas") for each in schedulers.with_nested(scheduler))
-        may_be_sized = has_function or _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
-        if has_other_length and may_be_sized and replayer is None and self._checker is not None:
+        has_new_arguments = _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
+        may_be_sized = has_function or has_new_arguments
+        if has_other_length and progress.follows_run and may_be_sized and replayer is None and self._checker:
             self._checker.warn_of_old_step_count(progress.size.length, size.length)
-        if not (has_other_length and replayer and _has_new_schedule_length(replayer, ratio, if_flat=may_be_sized)):
+        if not has_other_length or replayer is None:
             return progress._replace(size=size)
+        ratios = progress.possible_size_ratios(size.length)
+        if not any(_has_new_schedule_length(replayer, each, if_flat=may_be_sized) for each in ratios):
+            return progress._replace(size=size)
+        ratio = progress.ratio_of_steps(size.length)
         steps = int(round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio, 3))
+        if self._checker is not None and (progress.follows_run or scheduler.last_epoch or has_new_arguments):
+            self._checker.on_schedule_resized(scheduler, progress.size.length, size.length)
+        if not progress.follows_run:
+            replayer.seek_to_step(scheduler.last_epoch, has_old_rate=True)
+            return progress.resized_before_pattern(size, scheduler.last_epoch - steps)
         progress = progress._replace(call_lag=progress.call_lag + scheduler.last_epoch - steps)
         replayer.seek_to_step(steps, has_old_rate=True)
-        if self._checker is not None:
-            self._checker.on_schedule_resized(scheduler, progress.size.length, size.length)
         return progress.resized(size, steps)
 
 
@@ -79,16 +88,23 @@ def _has_new_schedule_length(replayer: schedulers.SchedulerReplayer, ratio: floa
     count = scheduler.last_epoch
     saved_rate = _sum_group_lrs(scheduler)
 
-    def distance_at(steps: int) -> float:
+    def difference_at(steps: int) -> float:
         try:
             replayer.seek_to_step(steps, has_old_rate=True)
-            return abs(_sum_group_lrs(scheduler) - saved_rate)
+            return _sum_group_lrs(scheduler) - saved_rate
         except (ArithmeticError, AssertionError, LookupError, TypeError, ValueError):  # past the schedule's end
             return math.inf
 
-    new_distance = distance_at(int(count * ratio))
-    old_distance = distance_at(count)
+    # Interpolates between two steps, since early in a run, rounding may be as large as the change of the count.
+    steps, fraction = divmod(count * ratio, 1)
+    difference = difference_at(int(steps))
+    if fraction and math.isfinite(change := difference_at(int(steps) + 1) - difference):
+        difference += fraction * change
+    new_distance = abs(difference)
+    old_distance = abs(difference_at(count))
     undo()
+    if not count:  # a difference shows that the script sets the rate itself
+        return if_flat and not new_distance
     return new_distance < old_distance or (new_distance == old_distance < math.inf and if_flat)
 
 

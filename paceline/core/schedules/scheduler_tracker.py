@@ -219,13 +219,15 @@ class SchedulerTracker:
 
     def _end_batch(self) -> None:
         for scheduler in [each for each in self._progress if id(each) not in self._called_in_batch]:
-            before = self._progress[scheduler]
-            progress = before.after_batch_without_call()
-            self._progress[scheduler] = progress
-            has_stopped = before.follows_run and not progress.follows_run
-            if has_stopped and progress.is_warm_up:
-                self._step(scheduler, partial(finish_warm_up, scheduler, progress))
+            self._set_progress_without_call(scheduler, self._progress[scheduler].after_batch_without_call())
         self._called_in_batch.clear()
+
+    def _set_progress_without_call(self, scheduler: LRScheduler, progress: SchedulerProgress) -> None:
+        """Takes a warm-up to its peak if the script has thereby stopped calling the scheduler."""
+        has_stopped = self._progress[scheduler].follows_run and not progress.follows_run
+        self._progress[scheduler] = progress
+        if has_stopped and progress.is_warm_up:
+            self._step(scheduler, partial(finish_warm_up, scheduler, progress))
 
     def before_real_step(self) -> None:
         self._resizer = None
@@ -282,7 +284,8 @@ class SchedulerTracker:
         """The script continues, so its last loop did not end by an exception."""
         for scheduler, is_called in self._was_called_at_break.items():
             if (progress := self._progress.get(scheduler)) is not None:
-                self._progress[scheduler] = progress.after_break(is_called=is_called, is_counted=self._is_break_counted)
+                progress = progress.after_break(is_called=is_called, is_counted=self._is_break_counted)
+                self._set_progress_without_call(scheduler, progress)
         self._was_called_at_break.clear()
         if self._is_after_loop:
             self._is_after_loop = False
