@@ -72,14 +72,14 @@ class TrainedBatches(msgspec.Struct, frozen=True):
         self, order: np.ndarray, batch_size: int, total: int, *, drop_last: bool = False
     ) -> np.ndarray:
         """Returns the samples that were not trained on. ``order``: the epoch's sample indices, int64[n], cut into
-        batches of ``batch_size``. ``total``: the number of samples in the data set.
+        batches of ``batch_size``. ``total``: the number of samples in the data set. The result includes the samples
+        that ``drop_last`` would have dropped, so an epoch drops less than one batch, however often it is cut anew.
         """
         batch_size = self.batch_size or batch_size
         trained = np.zeros(len(order), dtype=bool)
         if self.assign_mode in ("round_robin", "lease"):
             bounds = batch_bounds(len(order), batch_size, self.num_workers_sharing_last_step, drop_last)
             apply_batch_size_changes(bounds, self.split_sizes)
-            trained[bounds[-1] :] = True  # ``drop_last`` drops these samples
             for batch_index in filter(self._make_trained_predicate(len(bounds) - 1), range(len(bounds) - 1)):
                 trained[bounds[batch_index] : bounds[batch_index + 1]] = True
         else:

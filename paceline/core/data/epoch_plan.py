@@ -89,9 +89,9 @@ class EpochOrder:
         old_order = self if self.batch_size is None else replace(self, batch_size=trained.batch_size or self.batch_size)
         batches = old_order.to_batches(trained.num_workers_sharing_last_step)
         untrained = list(trained.remaining_batches(batches, len(batches)))
-        return replace(
-            self, items=untrained if self.batch_size is None else [item for batch in untrained for item in batch]
-        )
+        if self.batch_size is None:
+            return replace(self, items=untrained)
+        return replace(self, items=[*chain.from_iterable(untrained), *self.items[sum(map(len, batches)) :]])
 
 
 class _LazyBatchList(Sequence[list[Any]]):

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
+from paceline.core.data.epoch_plan import EpochOrder
 from paceline.core.data.sample_assignment import batch_bounds, owner_ranks
 from paceline.core.positions.data_position import has_same_sharding, load_trained_batches
 from paceline.errors import ConfigError
@@ -37,6 +38,14 @@ def test_consumed_plus_remaining_equals_epoch(samples: int, size: int, assign: s
     assert sorted([*left.tolist(), *gone]) == list(range(samples))
     places = {int(number): place for place, number in enumerate(order)}
     assert [places[number] for number in left.tolist()] == sorted(places[number] for number in left.tolist())
+
+
+@pytest.mark.parametrize("items", [np.arange(23), list(range(23))], ids=["array", "list"])
+@pytest.mark.parametrize("new_size", [3, 4, 5, 6])
+def test_drop_last_drops_less_than_a_batch_after_batch_size_changes(items: object, new_size: int) -> None:
+    trained = TrainedBatches(0, 2, "round_robin", 0, (1, 1), batch_size=4)
+    batches = EpochOrder(items, new_size, drop_last=True).without_trained_samples(trained, 23).to_batches(2)
+    assert [sample for batch in batches for sample in batch] == list(range(8, 23 - 15 % new_size))
 
 
 def test_released_leases_remain() -> None:
