@@ -131,10 +131,12 @@ def test_resume_of_a_changed_whole_stream_is_refused(runner: Runner, pace: str) 
 
 
 @long
-def test_own_data_with_other_workers_warns_that_the_epoch_begins_again(runner: Runner) -> None:
+def test_own_data_with_other_workers_begins_the_epoch_again_only_if_allowed(runner: Runner) -> None:
     paceline(runner, "run --workers 2 --data own", STOP="0:25", BATCH="100")
     ended = paceline(runner, "resume --workers 3", BATCH="100")
-    assert "the interrupted epoch begins again" in ended.out + ended.err
+    assert ended.code != 0
+    assert "paceline resume --workers 2" in ended.err
+    assert paceline(runner, "resume --workers 3 --allow-changes", BATCH="100").code == 0
 
 
 def write_library_data(runner: Runner, library: str, processes: str = "0") -> dict[str, str]:

@@ -27,7 +27,6 @@ from paceline.core.launcher.recorder import RunRecorder
 from paceline.core.launcher.resume_progress import (
     last_recorded_step,
     missing_state_warning,
-    restarted_epoch_warning,
 )
 from paceline.core.launcher.run_files import replace_or_overwrite
 from paceline.core.process.file_snapshot import job_fingerprint, salt_hashes
@@ -94,8 +93,6 @@ class RunReporter(RunRecorder):
             self.show_notice("restart", f"continues from the checkpoint of step {steps:,}")
             if warning := missing_state_warning(Path(config.resume_checkpoint), steps, job):
                 self.warn(warning)
-        if documents is not None and (warning := restarted_epoch_warning(documents["state"], job)):
-            self.warn(warning)
 
     def elapsed_s(self) -> float:
         return round(time.monotonic() - self._start_time_s, 6)

@@ -23,7 +23,6 @@ from paceline.core.positions.data_position import (
 from paceline.core.positions.position_record import restore_positions
 from paceline.core.positions.stream_logs import has_epoch_begun
 from paceline.core.variables import variable_files
-from paceline.errors import format_warning
 from paceline.protocol.step_units import counts_periods
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD, READ_WHOLE
 
@@ -37,18 +36,6 @@ def last_recorded_step(state: dict[str, Any], job: Job) -> int:
     if counts_periods(job.pace):
         return int(state["leading"][1] if "leading" in state else state["step"])
     return count_finished_steps(state)
-
-
-def restarted_epoch_warning(state: dict[str, Any], job: Job) -> str:
-    """Returns a warning if workers with their own data cannot continue the checkpoint's epoch; else ""."""
-    begun = [loader_state for loader_state in state["loaders"] if any(loader_state["done"])]
-    if job.data != "own" or all(has_same_sharding(state, loader_state, job) for loader_state in begun):
-        return ""
-    return format_warning(
-        "the interrupted epoch begins again, so the samples from before the checkpoint count twice in it",
-        why="with --data own, the run cannot know what other workers than the checkpoint's have left to read",
-        fix=f"to continue an epoch, keep its {state['workers']} workers; or let paceline divide the stream by shard",
-    )
 
 
 def missing_state_warning(path: Path, step: int, job: Job) -> str:

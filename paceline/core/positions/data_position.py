@@ -211,7 +211,8 @@ def saved_batch_split(state: Mapping[str, Any]) -> BatchSplit:
 
 def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[TrainedBatches, ...], ...]:
     """Returns, for each loader, which batches of its unfinished epoch the checkpoint counts as trained on. Raises
-    ConfigError if the epoch began with another value of ``--split-batches`` or ``--batches-per-step``.
+    ConfigError if the epoch began with another value of ``--split-batches`` or ``--batches-per-step``, or if other
+    workers would have to continue it with ``--data own``.
     """
     per_loader = []
     was_split = saved_batch_split(state) is BatchSplit.DIVIDED
@@ -232,6 +233,13 @@ def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[Trai
             f"this run is in the middle of an epoch that began {began}",
             why="its batches cannot be grouped into other steps before the next epoch",
             fix=f"paceline resume {began}",
+        )
+    begun = [loader_state for loader_state in state["loaders"] if any(loader_state["done"])]
+    if job.data == "own" and not (job.allow_changes or all(has_same_sharding(state, each, job) for each in begun)):
+        raise ConfigError(
+            "the interrupted epoch would begin again, so the samples from before the checkpoint would count twice",
+            why="with --data own, the run cannot know what other workers than the checkpoint's have left to read",
+            fix=f"paceline resume --workers {len(begun[0]['done'])}; to repeat the epoch, add --allow-changes",
         )
     for loader_state in state["loaders"] if job.data != "own" and not job.batches_per_step else ():
         epoch = loader_state["passes"]
