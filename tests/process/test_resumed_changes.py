@@ -134,7 +134,7 @@ for trial, rate in enumerate(rates.split()):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"ROWS": "50"}, "the data is not that of the checkpoint: loader 0 has 40 samples instead of 32, and other"),
+        ({"ROWS": "50"}, "the data is not that of the checkpoint: loader 0 has 40 samples instead of 32"),
         (
             {"RATES": "0.4 0.5 0.6"},
             "optimizer 0 (SGD) has finished training, and now has other settings: lr 0.1 -> 0.4",

@@ -25,7 +25,6 @@ from paceline.errors import ConfigError
 PackedHyperparameters = dict[str, Any]  # name -> value, as ``pack`` returns it
 # Optimizer options that select the implementation of a step, and do not change its result.
 _KERNEL_OPTION_KEYS = ("fused", "foreach", "capturable", "differentiable")
-_COMMON_HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 _SCHEDULER_INTERNAL_KEYS = ("_last_lr", "_schedulers", "_step_count", "optimizer")
 # Scheduler attributes that hold learning rates; ``base_values`` is timm's.
 _SCHEDULER_LR_KEYS = ("base_lrs", "max_lrs", "min_lrs", "base_values")
@@ -151,13 +150,6 @@ def describe_group_edits(old: Sequence[PackedHyperparameters], new: Sequence[Pac
         text if len(indices) == len(new) else f"{text} in group {' and '.join(indices)}"
         for text, indices in groups_by_edit.items()
     ]
-
-
-def describe_ignored_values(optimizer: optim.Optimizer, script_groups: Sequence[PackedHyperparameters]) -> list[str]:
-    """Describes each learning rate, momentum and weight decay in ``script_groups`` that differs from the optimizer's
-    current value."""
-    common = [{name: group[name] for name in _COMMON_HYPERPARAMETERS if name in group} for group in script_groups]
-    return describe_group_edits(param_group_values(optimizer), common)
 
 
 def format_learning_rates(optimizer: optim.Optimizer) -> str:

@@ -9,6 +9,13 @@ from paceline.config import Job
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol import messages
 
+OTHER_DATA_MESSAGE = "the data is not that of the checkpoint"
+OTHER_DATA_REASON = (
+    "the interrupted epoch would repeat or leave out samples; and if the data was split again, the test set has "
+    "samples that the model was trained on"
+)
+OTHER_DATA_FIX = "restore the data and its split, or start a new run"
+
 
 class ResumedRun(Protocol):
     job: Job

@@ -1,7 +1,7 @@
 """Checks whether a restarted script has set up the same optimizers and data as before the restart.
 
-Edited hyper-parameters take effect (``hyper_parameters.py``), and changed data is reported. The resume is refused if
-the data is split differently, or if the user has edited an optimizer that has finished training.
+Edited hyper-parameters take effect (``hyper_parameters.py``). The resume is refused if the training data has changed,
+or if the user has edited an optimizer that has finished training.
 """
 
 from __future__ import annotations
@@ -23,7 +23,12 @@ from torch.utils.data import DataLoader
 
 from paceline.config import Job
 from paceline.core.checkpoint import hyper_parameters as hyper
-from paceline.core.checkpoint.resume_refusal import allow_changes_hint
+from paceline.core.checkpoint.resume_refusal import (
+    OTHER_DATA_FIX,
+    OTHER_DATA_MESSAGE,
+    OTHER_DATA_REASON,
+    allow_changes_hint,
+)
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
@@ -38,7 +43,6 @@ _HPARAM_SEARCH_REASON_TEXT = (
     "a restarted script runs from its first line, so a search for hyper-parameters may draw other trials"
 )
 _HPARAM_SEARCH_FIX_TEXT = "make the script repeat the same trials, with a seeded sampler and no storage"
-_DATA_LEAK_REASON_TEXT = "if the data was split again, the test set has samples that the model was trained on"
 
 
 class SetupRecord(msgspec.Struct):
@@ -74,8 +78,6 @@ class _TrackedOptimizer:
     has_trained: bool = False
     # The parameter groups' values and each scheduler's step count, from before a checkpoint was first loaded.
     settings_before_restore: tuple[list[hyper.PackedHyperparameters], list[int]] | None = None
-    # (the groups' restored values, a warning to show unless the script changes these values before its next step)
-    deferred_warning: tuple[list[hyper.PackedHyperparameters], str] | None = None
     # If the schedulers keep a checkpoint's arguments: the script's own, and a warning for the first step.
     ignored_scheduler_states: list[tuple[str, hyper.PackedHyperparameters]] = field(default_factory=list)
     schedule_warning: str = ""
@@ -247,10 +249,6 @@ class ResumeSetupChecker:
         tracked.initial_hyperparameters.has_finished_training = False
         if tracked.schedule_warning:
             self._notify_once(tracked.schedule_warning)
-        if tracked.deferred_warning is not None:
-            (restored, text), tracked.deferred_warning = tracked.deferred_warning, None
-            if restored == hyper.param_group_values(tracked.optimizer):
-                self._notify_once(text)
 
     def before_real_step(self) -> None:
         """Called before each step that is not replayed. At the first such step, refuses the resume if the script's loop
@@ -346,28 +344,24 @@ class ResumeSetupChecker:
         is_same_shard = saved.rank == self._rank and (is_shared or saved.num_workers == job.workers)
         if old is None or not (is_same_shard or (is_shared and self._rank == 0)):
             return
-        if (change := compare_data_summaries(old, summary)) is None:
+        if not (change := compare_data_summaries(old, summary)):
             return
         self.has_other_data = True
         worker_suffix = "" if is_shared else f" of worker {self._rank}"
-        what = f"the data is not that of the checkpoint: loader {index}{worker_suffix} {change.description}"
-        if change.split_changed and index not in saved.lenient_loaders:
-            self._refuse_resume(
-                what,
-                why=_DATA_LEAK_REASON_TEXT,
-                fix="restore the data and its split, or start a new run",
-                from_any_rank=not is_shared,
-            )
-        else:
-            why = f"the interrupted epoch may repeat or leave out samples; {_DATA_LEAK_REASON_TEXT}"
-            fix = "if this is not intended, press Ctrl-C and start a new run"
-            self._notify_once(format_warning(what, why=why, fix=fix), from_any_rank=not is_shared)
+        what = f"{OTHER_DATA_MESSAGE}: loader {index}{worker_suffix} {change}"
+        self._refuse_resume(
+            what,
+            why=OTHER_DATA_REASON,
+            fix=OTHER_DATA_FIX,
+            from_any_rank=not is_shared,
+            is_allowed=index in saved.lenient_loaders,
+        )
 
     def _effective_hyperparam_edits(
         self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord
     ) -> list[str]:
-        """Returns the hyper-parameter edits to apply to an optimizer. Warns of differences that may not be the user's
-        edits."""
+        """Returns the hyper-parameter edits to apply to an optimizer. Leaves out differences that may not be the
+        user's edits."""
         tracked = self._tracked_optimizers[index]
         is_edited = saved.source_hash != self._script_source_hash
         new = tracked.initial_hyperparameters
@@ -398,9 +392,7 @@ class ResumeSetupChecker:
             and tracked.shares_already_trained_params
             and not (is_edited or self._has_hyperparameter_edits or self._job.allow_changes)
         ):
-            what = f"{self._optimizer_label(index)} keeps the checkpoint's settings, and ignores: {', '.join(edits)}"
-            why = "the script is unchanged, and may have computed them from the epochs that it has only repeated"
-            self._notify_once(format_warning(what, why=why, fix=f"to use them: {self._allow_changes_hint}"))
+            # The unchanged script has computed these values from the epochs that it has only repeated.
             tracked.initial_hyperparameters = msgspec.structs.replace(
                 old, has_finished_training=new.has_finished_training
             )
@@ -502,20 +494,6 @@ class ResumeSetupChecker:
             )
             what = f"{name} has changed since the checkpoint: {', '.join(edits)}"
             self._notify_once(f"note: {what}; it continues with lr {hyper.format_learning_rates(tracked.optimizer)}")
-            return
-        may_be_edited = saved.source_hash != self._script_source_hash and (
-            tracked.initial_hyperparameters.is_from_state_dict or not all_schedulers
-        )
-        if may_be_edited and (
-            unused := hyper.describe_ignored_values(tracked.optimizer, tracked.settings_before_restore[0])
-        ):
-            what = f"{name} keeps the checkpoint's settings, and ignores: {', '.join(unused)}"
-            why = "the script has loaded these, or has set them in epochs that it only repeats"
-            fix = "if you have edited them, set them before each step"
-            tracked.deferred_warning = (
-                hyper.param_group_values(tracked.optimizer),
-                format_warning(what, why=why, fix=fix),
-            )
 
     def _scheduler_step_counts(self, tracked: _TrackedOptimizer) -> list[int]:
         return [getattr(scheduler, "last_epoch", 0) for scheduler in self._find_schedulers(tracked)]
@@ -530,8 +508,10 @@ class ResumeSetupChecker:
             else kind
         )
 
-    def _refuse_resume(self, what: str, *, why: str, fix: str, from_any_rank: bool = False) -> None:
-        if self._job.allow_changes:
+    def _refuse_resume(
+        self, what: str, *, why: str, fix: str, from_any_rank: bool = False, is_allowed: bool = False
+    ) -> None:
+        if is_allowed or self._job.allow_changes:
             self._notify_once(format_warning(what, why=why, fix=fix), from_any_rank=from_any_rank)
             return
         self._resume_refusal_error = ConfigError(

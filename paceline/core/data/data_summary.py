@@ -1,7 +1,7 @@
 """Describes a loader's data by a few numbers, so that a resumed run can tell whether the data has changed.
 
 No sample is read: ``__getitem__`` may be slow, and may draw random numbers. The summary covers some rows of the
-tensors, arrays, tables and lists that the data set has as attributes.
+tensors, arrays, tables and lists that the data set has as attributes, or of its Arrow table.
 """
 
 from __future__ import annotations
@@ -34,11 +34,7 @@ def summarize_loader(loader: Any) -> DataSummary:
     """Returns a summary of a loader's data that does not depend on the batch size or on random transforms."""
     # A list of batches: use the first batch, whose first rows do not depend on the batch size.
     if isinstance(loader, list | tuple):
-        return DataSummary(
-            columns=column_checksums(
-                _add_shape_to_names(_walk_columns(loader[0] if loader else None, "batch", None, _MAX_DEPTH))
-            )
-        )
+        return summarize_batch(loader[0] if loader else None)
     # Look for a DataLoader among the attributes: prefetchers and accelerate's loaders wrap one.
     data_loaders = [
         candidate for candidate in (loader, *getattr(loader, "__dict__", {}).values()) if is_data_loader(candidate)
@@ -63,7 +59,12 @@ def summarize_loader(loader: Any) -> DataSummary:
     if isinstance(indices := getattr(sampler, INDICES_COLUMN, None), _SEQUENCE_TYPES):
         columns = columns | column_checksums([(f"sampler.{INDICES_COLUMN}", indices)])
         samples = _len_or_none(indices)
-    return DataSummary(samples, type(sampler).__name__, columns)
+    # Without a batch sampler, an item may be a batch, so the length depends on the batch size.
+    return DataSummary(None if loader.batch_sampler is None else samples, columns)
+
+
+def summarize_batch(batch: Any) -> DataSummary:
+    return DataSummary(columns=column_checksums(_add_shape_to_names(_walk_columns(batch, "batch", None, _MAX_DEPTH))))
 
 
 def find_dataset_columns(data: Any, name: str) -> Iterator[tuple[str, Any]]:
@@ -79,7 +80,10 @@ def _walk_columns(data: Any, name: str, min_length: int | None, depth: int) -> I
     """
     if not depth:
         return
-    if isinstance(data, Dataset):
+    if any(kind.__module__ == "datasets.arrow_dataset" for kind in type(data).__mro__):
+        table = data.with_format("arrow")  # without its transform, which may be random
+        yield from ((f"{name}.{column}", _ArrowColumn(table, column)) for column in table.column_names)
+    elif isinstance(data, Dataset):
         yield from _find_columns_in_attributes(
             data, name, None if isinstance(data, IterableDataset) else _len_or_none(data), depth
         )
@@ -99,6 +103,27 @@ def _walk_columns(data: Any, name: str, min_length: int | None, depth: int) -> I
             yield name, data
     elif depth == _MAX_DEPTH:  # a data set or a batch of the user's own class
         yield from _find_columns_in_attributes(data, name, min_length, depth)
+
+
+class _ArrowColumn:
+    """A column of a data set of Hugging Face's ``datasets`` 5.2. Decodes no image or sound."""
+
+    def __init__(self, dataset: Any, name: str) -> None:
+        self._dataset = dataset
+        self._name = name
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getitem__(self, row: int) -> int | float:
+        return _checksum_of_arrow_value(self._dataset[row][self._name][0])
+
+
+def _checksum_of_arrow_value(value: Any) -> int | float:
+    if value.is_valid and "List" in type(value).__name__:
+        items = value.values[:: max(1, len(value) // _NUM_SPACED_ROWS)]
+        return _position_weighted_checksum(map(_checksum_of_arrow_value, items))
+    return checksum_of_row(value.as_py())
 
 
 def _find_columns_in_attributes(data: Any, name: str, min_length: int | None, depth: int) -> Iterator[tuple[str, Any]]:

@@ -49,6 +49,7 @@ from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter
 from paceline.extensions.ddp.snapshot_timer import SnapshotTimer
 from paceline.extensions.ddp.subclass_batches import follow_loader_subclasses
 from paceline.extensions.ddp.torch_hooks import live_optimizers
+from paceline.extensions.ddp.training_data import TrainingDataCheck
 from paceline.extensions.ddp.unknown_updates import trains_nothing
 from paceline.extensions.ddp.weight_edits import WeightEditTracker
 from paceline.system import thread_share
@@ -80,6 +81,7 @@ class DdpWorker(Worker):
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self._after_training_epoch)
         follow_loader_subclasses(self._loaders)
         self.division = BatchDivision(runtime, self.log, self._loaders)
+        self._data_check = TrainingDataCheck(runtime, self.log)
         self._seeds = SeedRecorder(self.log)
         self.fallback = FallbackChecks(runtime, self.log, self.models, self.shared_param_ids)
         self._replay_report = ReplayReport(runtime, self.log, files)
@@ -259,6 +261,7 @@ class DdpWorker(Worker):
         self.fallback.check_for_unknown_updates(self._gradient_averager)
         self.wrap_new_optimizers()
         self._follow_thread_share()
+        self._data_check.record_first_batch(inputs)
         self.division.before_forward(self.models)
         self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
@@ -297,6 +300,8 @@ class DdpWorker(Worker):
 
     def before_backward(self, loss: Tensor, scale: float) -> None:
         """Called before each backward pass. ``scale``: the factor that a GradScaler has applied to ``loss``."""
+        if not self.dist_optimizers:  # else a replay has computed the loss with newer weights
+            self._data_check.record_first_batch(loss)
         self.wrap_new_optimizers()
         if self._gradient_averager is not None:
             self._gradient_averager.averages.watcher.pause()
@@ -343,6 +348,7 @@ class DdpWorker(Worker):
         self.division.before_step()
         if not self.log.num_steps:
             self._seeds.stop()
+            self._data_check.before_first_step(self._loaders.summarize_first_step_data())
             self._replay_report.compare_start_of_script()
             for extension in self.extensions:
                 extension.before_wrap(self._loaders.divided_loaders())
@@ -524,6 +530,7 @@ class DdpWorker(Worker):
         count = 0 if self.log.has_steps_to_replay else self.log.num_steps - self._restored_step
         differences = self._check_replayed_steps(count, steps[-1].checksums) if count else ReplayDifferences()
         if not self.log.has_steps_to_replay:
+            self._data_check.after_replay(self._snapshotter.other_constants)
             # Only a checkpoint at ``sync`` has edits, and only if worker 0 has saved it itself, not through a proxy.
             is_resumed = self._lockstep.count_checkpoint_steps() is not None
             is_writer_local = self.rank > 0 or isinstance(self._lockstep, LockstepRuntime)

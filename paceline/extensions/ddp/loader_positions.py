@@ -21,10 +21,12 @@ import msgspec
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from paceline.core.data.data_summary import summarize_loader
 from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs, set_rng_state
 from paceline.extensions.ddp.divided_samplers import SliceChange, SlicedBatches
+from paceline.protocol.data_changes import DataSummary
 
 _MAX_REREAD_S = 120.0
 _OTHER_AUGMENTATIONS_REASON = (
@@ -249,6 +251,7 @@ class LoaderTracker:
         self.original_iter = DataLoader.__iter__
         self._id_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], tuple[int, int]]()
         self._all_loaders = weakref.WeakSet[DataLoader[Any]]()
+        self._summary_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], DataSummary]()
         self._latest_id = (0, 0)
         self._batches_by_id = weakref.WeakValueDictionary[tuple[int, int], TrackedBatches]()
         self._epoch_batches: Callable[[], TrackedBatches | None] = lambda: None
@@ -273,6 +276,8 @@ class LoaderTracker:
 
     def add_iteration(self, batches: TrackedBatches) -> TrackedBatches:
         self._all_loaders.add(batches.loader)
+        if not self.get_num_steps() and batches.loader not in self._summary_by_loader:
+            self._summary_by_loader[batches.loader] = summarize_loader(batches.loader)  # before a cache is filled
         if batches.loader in self._id_by_loader:
             self._batches_by_id[self._id_by_loader[batches.loader]] = batches
         return batches
@@ -302,6 +307,15 @@ class LoaderTracker:
                 for numbers in map(_integer_attributes, _sampler_chain(loader))
             )
         ]
+
+    def summarize_first_step_data(self) -> list[DataSummary]:
+        """Describes the loaders that the first step reads. Leaves out a finished loop, such as one that computes a
+        mean, which the script may cache."""
+        latest = self.latest_loader
+        iterations = self.open_iterations().values()
+        others = [each.loader for each in iterations if not each.position.is_exhausted and each.loader is not latest]
+        loaders = others if latest is None else [*others, latest]
+        return [self._summary_by_loader[each] for each in loaders if each in self._summary_by_loader]
 
     def list_shard_indices(self) -> list[int]:
         """Returns the ``rank`` of each ``DistributedSampler`` of the training loaders, sorted and without repeats."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import zlib
 
+from paceline.core.checkpoint.resume_refusal import OTHER_DATA_MESSAGE
 from paceline.core.process.user_traceback import format_user_error_location
 from paceline.errors import ConfigError, PacelineError, ReplayError, SkipError
 from paceline.extensions.ddp.replay_log import ReplayLog
@@ -21,6 +22,8 @@ def raise_for_fallback(error: Exception, log: ReplayLog, rank: int) -> None:
     if isinstance(error, ReplayError) or (is_own and not isinstance(error, ConfigError)):
         return
     what = error.what if isinstance(error, PacelineError) else f"{type(error).__name__}: {error}".partition("\n")[0]
+    if what.startswith(OTHER_DATA_MESSAGE):
+        return
     position = 0, zlib.crc32(what.encode(errors="replace"))
     if log.find_value(_SCRIPT_ERROR_VALUE, position) is not None:
         return  # the script has failed in the same way before its restart

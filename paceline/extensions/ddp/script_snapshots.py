@@ -70,6 +70,7 @@ class _SavedScript(msgspec.Struct, frozen=True):
     inexact_names: list[str] = []  # the variables that were still waiting for another rank's values
     # The variables with a library's object from a loader's latest batch: (path, index of the loader, of the object).
     batch_parts: list[tuple[tuple[Scalar, ...], int, int]] = []
+    initial_checksums: dict[str, int] = {}  # of the variables with tensors, at the first snapshot
 
 
 class SavedOptimizer(HasOptimizer, Protocol):
@@ -108,6 +109,7 @@ class ScriptSnapshotter:
         self.watched = WatchedValues(models, self._find_position)
         self.inexact_copies = dict[int, VariablePath]()  # the watched copies that await another rank's values
         self._restored_values: RestoredValues | None = None
+        self.other_constants = list[str]()  # after a restore: the tensors that no step has changed, but that differ
 
     def _new_capture(self) -> ValueCapture:
         trained = [parameter for each in self._dist_optimizers for parameter in each.parameters]
@@ -192,6 +194,7 @@ class ScriptSnapshotter:
             {key: id(tensor) for key, tensor in copies.items() if key not in self.inexact_copies},
             sorted({str(format_variable_path(path)) for path in self.inexact_copies.values()}),
             batch_parts,
+            self._variables.initial_checksums,
         )
         return ScriptSnapshot(
             self._site(step_kind),
@@ -239,6 +242,8 @@ class ScriptSnapshotter:
 
         def restore() -> None:
             saved.changes[:] = map(self._migrate_buffer_counters, saved.changes)
+            other_keys = self._variables.find_other_initial_values(saved.initial_checksums, saved.changes)
+            self.other_constants = [*map(format_variable_path, other_keys)]
             if skips:
                 self._move_loops(saved, report)
             elif not self._is_at_position(saved):

@@ -85,3 +85,36 @@ def test_resumed_script_sees_file_copied_again_since_start(runner: Runner) -> No
     resumed = resume_run(runner, stopped, "--steps", "1000")
     assert resumed.code == 0, resumed.err
     assert [result["settings"] for result in read_outcome(runner.cwd).ranks] == [[1], [1]]
+
+
+# Its batches have unseeded noise, and it writes a log beside its data.
+READS_ROWS = """
+import os, numpy, torch
+
+rows = torch.arange(200.0).view(50, 4) + int(os.environ.get("SHIFT", 0))
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=1e-6)
+for epoch in range(9):
+    for batch in {batches}:
+        optimizer.zero_grad()
+        model(batch + torch.tensor(numpy.random.default_rng().random(4)).float()).mean().backward()
+        optimizer.step()
+        print(epoch, file=open("log.txt", "a"))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "batches", ["torch.utils.data.DataLoader(rows, 10)", pytest.param("rows.split(10)", marks=pytest.mark.long)]
+)
+def test_changed_data_is_refused_until_it_is_allowed_once(batches: str, runner: Runner) -> None:
+    def resume(num_steps: int, shift: int, *options: str) -> CommandResult:
+        return runner.python("-m", "paceline", "resume", "--steps", str(num_steps), *options, SHIFT=str(shift))
+
+    assert runner.run(READS_ROWS.format(batches=batches), "--steps", "7", "--checkpoint-every", "7").code == 0
+    refused = resume(14, 50)
+    assert (refused.code, "the data is not that of the checkpoint" in refused.error) == (3, True), refused.err
+    assert "paceline resume --allow-changes" in refused.error
+    assert resume(14, 50, "--allow-changes").code == 0
+    later = resume(21, 50)
+    assert (later.code, "warning" in later.out + later.err) == (0, False), later.err

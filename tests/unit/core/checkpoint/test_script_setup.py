@@ -279,25 +279,6 @@ def test_optimizer_loading_user_state_can_be_edited(order: int) -> None:
     assert hyperparameters(script.dist_optimizers[0].optimizer) == hyperparameters(sgd(0.02))
 
 
-@pytest.mark.parametrize("sets_each_step", [False, True])
-def test_ineffective_edit_is_reported(sets_each_step: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run(checkpoint: Checkpoint | None, later: float) -> FakeScript:
-        monkeypatch.setattr("sys.argv", ["train.py", str(later)])
-        script = FakeScript(checkpoint)
-        optimizer = script.wrap(sgd(0.1))
-        script.epoch(1)
-        optimizer.param_groups[0]["lr"] = later
-        return script
-
-    script = run(run(None, 0.01).save(), 0.02)
-    script.resume()
-    if sets_each_step:
-        script.dist_optimizers[0].optimizer.param_groups[0]["lr"] = 0.02
-    script.epoch(1)
-    notice = "warning: SGD keeps the checkpoint's settings, and ignores: lr 0.01 -> 0.02 in group 0"
-    assert [text.partition("\n")[0] for text in script.notices] == [notice] * (not sets_each_step)
-
-
 @pytest.mark.parametrize("reads_step", [False, True])
 def test_lr_assigned_by_script_overrides_scheduler(reads_step: bool) -> None:
     """Unless it may come from ``run.step``."""
@@ -377,9 +358,7 @@ def test_lr_derived_for_later_phase_is_restored() -> None:
     script = run(whole.save(), 1)
     script.resume()
     assert script.dist_optimizers[1].hyperparameters == whole.dist_optimizers[1].hyperparameters
-    assert [text.partition(", and")[0] for text in script.notices] == [
-        "warning: optimizer 1 (SGD) keeps the checkpoint's settings"
-    ]
+    assert script.notices == []
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from torch.utils.data import (
 )
 
 from paceline.core.data.data_summary import summarize_loader
-from paceline.protocol.data_changes import DatasetDifference, DataSummary, compare_data_summaries
+from paceline.protocol.data_changes import DataSummary, compare_data_summaries
 
 X = torch.randn(1000, 5, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -66,7 +66,7 @@ def make_image_folder(numbers: Any, root: str = "/data", size: int = 224) -> Cus
     return CustomDataset(len(samples), samples=samples, size=(size, size), classes=["cat", "dog"])
 
 
-def detect_change(old: Any, new: Any) -> DatasetDifference | None:
+def detect_change(old: Any, new: Any) -> str:
     old, new = (DataLoader(one, batch_size=4) if isinstance(one, Dataset) else one for one in (old, new))
     saved = msgspec.json.decode(msgspec.json.encode(summarize_loader(old)), type=DataSummary)
     return compare_data_summaries(saved, summarize_loader(new))
@@ -77,6 +77,9 @@ SAME: dict[str, Callable[[], tuple[Any, Any]]] = {
         DataLoader(make_split(), 4, True),
         DataLoader(make_split(), 32, True, num_workers=1, drop_last=True),
     ),
+    "sampler": lambda: (DataLoader(make_dataset(), 4, True), DataLoader(make_dataset(), 4)),
+    "cache": lambda: tuple(CustomDataset(1000, x=X, cache=cache) for cache in ([None] * 1000, [*X])),
+    "data set of batches": lambda: tuple(DataLoader(CustomDataset(1000 // size), None) for size in (4, 50)),
     "rounding": lambda: (make_dataset(), make_dataset(scale=1 + 1e-6)),
     "other root and image size": lambda: (
         make_image_folder(range(99)),
@@ -95,7 +98,7 @@ SAME: dict[str, Callable[[], tuple[Any, Any]]] = {
     "huge": lambda: (CustomDataset(1 << 40), CustomDataset(1 << 40)),
     "objects": lambda: (CustomDataset(3, items=[object()] * 3), CustomDataset(3, items=[object()] * 3)),
 }
-OTHER_SPLIT: dict[str, Callable[[], tuple[Any, Any]]] = {
+CHANGED: dict[str, Callable[[], tuple[Any, Any]]] = {
     "grown and split": lambda: (make_split(900), make_split(910)),
     "seed": lambda: (make_split(), make_split(seed=1)),
     "tensors": lambda: (make_dataset(ORDER[:800]), make_dataset(ORDER[200:])),
@@ -125,45 +128,37 @@ OTHER_SPLIT: dict[str, Callable[[], tuple[Any, Any]]] = {
     ),
     "stream": lambda: (Stream(["a", "b"]), Stream(["c", "a"])),
     "listed batches": lambda: (list(DataLoader(make_dataset(), 8)), list(DataLoader(make_dataset(ORDER), 8))),
-}
-HARMLESS: dict[str, Callable[[], tuple[Any, Any]]] = {
-    "has 810 samples instead of 800": lambda: (make_dataset(slice(800)), make_dataset(slice(810))),
-    "has 900 samples instead of 800": lambda: (Subset(make_dataset(), range(800)), Subset(make_dataset(), range(900))),
-    "has 6 samples instead of 5": lambda: (CustomDataset(5), CustomDataset(6)),
-    "has other values in dataset.tensors.0": lambda: (make_dataset(), make_dataset(scale=2.0)),
-    "has a SequentialSampler instead of a RandomSampler": lambda: (
-        DataLoader(make_dataset(), 4, True),
-        DataLoader(make_dataset(), 4),
-    ),
+    "appended": lambda: (make_dataset(slice(800)), make_dataset(slice(810))),
+    "only a length": lambda: (CustomDataset(5), CustomDataset(6)),
+    "other values": lambda: (make_dataset(), make_dataset(scale=2.0)),
 }
 
 
 @pytest.mark.parametrize("name", SAME)
 def test_same_samples_are_no_change(name: str) -> None:
-    assert detect_change(*SAME[name]()) is None
+    assert detect_change(*SAME[name]()) == ""
 
 
-@pytest.mark.parametrize("name", OTHER_SPLIT)
-def test_moved_samples_are_different_split(name: str) -> None:
-    found = detect_change(*OTHER_SPLIT[name]())
-    assert found is not None
-    assert found.split_changed
-
-
-@pytest.mark.parametrize("what", HARMLESS)
-def test_harmless_changes_are_only_reported(what: str) -> None:
-    assert detect_change(*HARMLESS[what]()) == DatasetDifference(what)
+@pytest.mark.parametrize("name", CHANGED)
+def test_other_samples_are_change(name: str) -> None:
+    assert detect_change(*CHANGED[name]())
 
 
 @pytest.mark.slow
 def test_dataframe_rows_are_compared_by_position() -> None:
     frame = pytest.importorskip("pandas").DataFrame({"text": [f"row {n}" for n in range(99)], "value": X[:99, 0]})
-    assert (
-        detect_change(CustomDataset(99, frame=frame), CustomDataset(99, frame=frame.set_index(frame.index + 5))) is None
-    )
-    assert detect_change(CustomDataset(99, frame=frame), CustomDataset(99, frame=frame[::-1])) == detect_change(
-        make_split(), make_split(seed=1)
-    )
+    old = CustomDataset(99, frame=frame)
+    assert not detect_change(old, CustomDataset(99, frame=frame.set_index(frame.index + 5)))
+    assert detect_change(old, CustomDataset(99, frame=frame[::-1]))
+
+
+@pytest.mark.slow
+def test_hugging_face_rows_are_compared_without_their_transform() -> None:
+    columns = {"text": [f"row {n}" for n in range(100)], "ids": ORDER.view(100, 10).tolist()}
+    table = pytest.importorskip("datasets").Dataset.from_dict(columns)
+    augmented = table.with_transform(lambda rows: {"ids": torch.rand(len(rows["ids"]))})
+    assert not detect_change(DataLoader(augmented), DataLoader(augmented))
+    assert "dataset.ids, dataset.text" in detect_change(DataLoader(table), DataLoader(table.shuffle(seed=0)))
 
 
 def test_summary_preserves_rng_state() -> None:
