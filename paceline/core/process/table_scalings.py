@@ -5,7 +5,6 @@ A saved model can then scale new data with the statistics of the training data, 
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -36,13 +35,18 @@ def set_saved_scalings(scalings: Mapping[str, list[SavedScaling]]) -> None:
 
 
 def load_or_fit_scaling(columns: Sequence[str], fit: Callable[[], T]) -> SavedScaling | T:
-    """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``fit``."""
+    """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``fit``. Raises
+    UsageError if the saved model has some of these columns in another list, which the script has not asked for."""
     saved = saved_scalings.get(_current_table_name, [])
     fitted = fitted_scalings.setdefault(_current_table_name, [])
     matching = [scaling for scaling in saved if list(scaling) == list(columns)]
-    if saved and not matching:
-        what = f"the saved model has no scaling for {', '.join(columns)}, so a new scaling is computed"
-        warnings.warn(what, stacklevel=4)  # shows the script's line that calls Table.fit
+    unused = (scaling for scaling in saved if not any(list(scaling) == list(each) for each in fitted))
+    if not matching and (other := next((each for each in unused if not each.keys().isdisjoint(columns)), None)):
+        raise UsageError(
+            f"the script scales the columns {', '.join(columns)}, but the saved model has {', '.join(other)}",
+            why="the model's inputs would differ from those that it was trained on",
+            fix="name the saved columns in that order, and further ones in a second call of fit",
+        )
     num_earlier_fits = sum(list(scaling) == list(columns) for scaling in fitted)
     result = matching[min(num_earlier_fits, len(matching) - 1)] if matching else fit()
     fitted.append(result)

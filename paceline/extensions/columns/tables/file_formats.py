@@ -41,6 +41,7 @@ class CsvText:
     skipped_column_types: dict[str, str] = field(default_factory=dict)
     notices: Sequence[str] = ()
     merged_ranges: Sequence[MergedRange] = ()
+    possible_encodings: str = ""  # describes them, if several fit
 
 
 def read_as_csv_text(path: Path, magic_bytes: bytes, table: str, encoding: str) -> CsvText:
@@ -59,10 +60,10 @@ def read_as_csv_text(path: Path, magic_bytes: bytes, table: str, encoding: str) 
         raise ConfigError(f"{path.name} is a web page, not a table", fix="open it in Excel, and save it as CSV UTF-8")
     if re.match(rb'\s*[\[{]\s*["\[{]', data[:200]):
         raise ConfigError(f"{path.name} is JSON, not a table", fix="paceline.Table(pandas.read_json(...))")
-    encoding = encoding or detect_encoding(data, path.name)
+    encoding, possible_encodings = (encoding, "") if encoding else detect_encoding(data, path.name)
     text = data if encoding == "utf-8" else data.decode(encoding).encode()
     is_from_spark = b'\\"' in text and re.search(rb'\\"[^",;|\t\r\n]', text)
-    return CsvText(text.replace(b'\\"', b'""') if is_from_spark else text)
+    return CsvText(text.replace(b'\\"', b'""') if is_from_spark else text, possible_encodings=possible_encodings)
 
 
 def _read_decompressed(path: Path, magic_bytes: bytes) -> bytes:

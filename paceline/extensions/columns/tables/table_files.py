@@ -67,7 +67,7 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
     from paceline.extensions.columns.tables.decimal_marks import (
         detect_decimal_mark,
         find_ambiguous_decimal_columns,
-        guessed_decimal_warning,
+        may_have_lists,
     )
     from paceline.extensions.columns.tables.file_formats import MAX_CELLS, read_as_csv_text, table_too_large_error
     from paceline.extensions.columns.tables.loaded_table import Table
@@ -113,13 +113,13 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
     dayfirst = options.pop("dayfirst", None)
     decimal = _pop_decimal_option(options)
     ambiguous = list[str]()
-    guessed = list[str]()
+    has_lists = False
     if not decimal:
-        decimal, decimal_warning = detect_decimal_mark(sep, [] if file.sep else rows)
-        possible_warnings.append(decimal_warning and f"{path.name}: {decimal_warning}")
+        decimal = detect_decimal_mark(sep, [] if file.sep else rows)
+        has_lists = not (decimal or file.sep) and may_have_lists(sep, rows)
         if decimal:
-            index_lists = find_ambiguous_decimal_columns(sep, rows[header_index + 1 :], decimal)
-            ambiguous, guessed = ([names[index] for index in indices if index < len(names)] for indices in index_lists)
+            indices = find_ambiguous_decimal_columns(sep, rows[header_index + 1 :], decimal)
+            ambiguous = [names[index] for index in indices if index < len(names)]
     notices += filter(None, possible_warnings)
     source = CsvSource(text.rstrip(b"\r\n") + b"\n", sep, names, header_index, options, path.name)
     frame = read_cleaned_frame(source, "" if ambiguous else decimal, notices)
@@ -129,7 +129,8 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
     ]
     notices += filter(None, possible_warnings)
     frame.attrs |= {"unread": file.skipped_column_types, "unclear": ambiguous}
-    result = Table(
+    frame.attrs |= {"may_have_lists": has_lists, "encodings": file.possible_encodings}
+    return Table(
         frame,
         path.name,
         decimal=decimal,
@@ -137,16 +138,6 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
         typed=source.columns_with_user_dtype(),
         dayfirst=dayfirst,
     )
-    if guessed := [name for name in guessed if name in result.names and _has_only_ambiguous_decimals(result, name)]:
-        notices.append(guessed_decimal_warning(guessed, path.name))
-    return result
-
-
-def _has_only_ambiguous_decimals(table: Table, name: str) -> bool:
-    """True if the column was read as floats, and no value such as 0.125 rules out that its "." or "," separates
-    thousands."""
-    values = table[name]
-    return values.dtype.kind == "f" and not ((abs(values) < 1) & (values != 0)).any()
 
 
 def _pop_decimal_option(options: dict[str, Any]) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from itertools import combinations
 
 from paceline.errors import ConfigError
@@ -27,18 +26,19 @@ _WORD_PATTERN = re.compile(r"(?:\w|[^\x00-\x7f]){1,20}")
 _MOJIBAKE_PATTERN = re.compile(r"[^\W\d_a-zA-Z]{5}|[a-z][À-ÖØ-ÞŒ]|[^\W\d_][°§€£²³½«»“”„…•©®™¡¿×±][^\W\d_]|[£³][^\W\d_]")
 
 
-def detect_encoding(data: bytes, source: str) -> str:
-    """Returns the text's encoding. Warns if another encoding also fits. Raises ConfigError if no encoding fits."""
+def detect_encoding(data: bytes, source: str) -> tuple[str, str]:
+    """Returns the text's most likely encoding; and if others fit too, a description of all, else "". Raises ConfigError
+    if no encoding is likely."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return "utf-16"  # spreadsheet programs call this encoding "Unicode text"
+        return "utf-16", ""  # spreadsheet programs call this encoding "Unicode text"
     # Count the zero bytes, which occur only in UTF-16 text.
     num_even_zeros = data[:4096:2].count(0)
     num_odd_zeros = data[1:4096:2].count(0)
     if max(num_even_zeros, num_odd_zeros) > len(data[:4096]) // 50 + 8 * min(num_even_zeros, num_odd_zeros):
-        return "utf-16-be" if num_even_zeros > num_odd_zeros else "utf-16-le"
+        return "utf-16-be" if num_even_zeros > num_odd_zeros else "utf-16-le", ""
     try:
         data.decode()
-        return "utf-8"
+        return "utf-8", ""
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         excerpt = data[max(0, error.start - 999) : error.start + 2**20]
@@ -48,14 +48,16 @@ def detect_encoding(data: bytes, source: str) -> str:
     first, *alternatives = encoding_by_text.values() or [""]
     candidates = _describe_candidates(encoding_by_text)
     if first == "cp1252" or (first and alternatives in ([], ["windows-1252"])):
-        if alternatives or first not in _LETTERS_BY_CODE_PAGE:
-            what = f"{source} is read as {candidates}: if the first is wrong, name the encoding"
-            warnings.warn(what, stacklevel=5)  # attributes the warning to the script's read_table call
-        return first
-    raise ConfigError(
-        f"the encoding of {source} is unknown: see line {line:,}",
+        return first, candidates if alternatives else ""
+    raise unknown_encoding_error(source, f"line {line:,}", candidates)
+
+
+def unknown_encoding_error(source: str, place: str, candidates: str) -> ConfigError:
+    example = candidates.partition(" ")[0] or "cp1250"
+    return ConfigError(
+        f"the encoding of {source} is unknown: see {place}",
         why=f"it may be {candidates}" if candidates else "",
-        fix="save it as UTF-8, or name the encoding: read_table(..., encoding='cp1250')",
+        fix=f"save it as UTF-8, or name the encoding: read_table(..., encoding={example!r})",
     )
 
 

@@ -57,8 +57,15 @@ def test_run_started_from_model_reuses_training_scaling(place: str, tmp_path: Pa
     table_scalings.set_saved_scalings(saved)
     assert inputs(LATER)[:3] == right
     assert inputs(LATER)[:3] == right  # however often the script reads tables
-    with pytest.warns(UserWarning, match="the saved model has no scaling for day, so a new scaling is computed"):
-        LATER.fit("day")
+    assert list(LATER.fit("day")) == ["day"]
+
+
+def test_saved_columns_in_another_order_are_refused() -> None:
+    saved = TRAINED.fit("day", categories=["sky"])
+    table_scalings.fitted_scalings.clear()
+    table_scalings.set_saved_scalings({"": [dict(reversed(saved.items()))]})
+    with pytest.raises(UsageError, match="scales the columns day, sky, but the saved model has sky, day"):
+        LATER.fit("day", categories=["sky"])
 
 
 def test_scaling_loads_without_run(tmp_path: Path) -> None:

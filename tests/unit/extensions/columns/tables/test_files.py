@@ -112,16 +112,18 @@ def test_read_table_is_independent_of_text_format(tmp_path: Path, data: str | by
 
 
 @pytest.mark.slow
-def test_ambiguous_encoding_warning_lists_candidates(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match=r"weather.csv is read as cp1252 \('Zoë'\), cp1257 \('Zoė'\)") as caught:
-        assert_weather_table(paceline.read_table(write_file(tmp_path, WEATHER.encode("cp1252"))))
-    assert caught[0].filename == __file__
-    assert_weather_table(paceline.read_table(write_file(tmp_path, WEATHER.encode("cp1252")), encoding="cp1252"))
+def test_ambiguous_encoding_is_refused_only_for_columns_that_it_changes(tmp_path: Path) -> None:
+    path = write_file(tmp_path, WEATHER.encode("cp1252"))
+    table = paceline.read_table(path)
+    assert (table.temp.tolist(), table.origin.tolist()) == ([39.02, -1.5, 1012], ["EWR", "JFK", "LGA"])
+    with pytest.raises(ConfigError, match=r"(?s)'remark'.*cp1252 \('Zoë'\), cp1257 \('Zoė'\).*encoding='cp1252'"):
+        table["remark"]
+    assert_weather_table(paceline.read_table(path, encoding="cp1252"))
 
 
-def test_ambiguous_encoding_warning_shows_a_word_that_differs(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match=r"cp1252 \('Gyõr'\), cp1250 \('Győr'\)"):
-        paceline.read_table(write_file(tmp_path, "city,n\nPécs,1\nGyőr,2\n".encode("cp1250")))
+def test_ambiguous_encoding_error_shows_a_word_that_differs(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"cp1252 \('Gyõr'\), cp1250 \('Győr'\)"):
+        paceline.read_table(write_file(tmp_path, "city,n\nPécs,1\nGyőr,2\n".encode("cp1250")))["city"]
 
 
 @pytest.mark.slow

@@ -75,6 +75,7 @@ def test_column_format_is_inferred_per_column(tmp_path: Path, text: str, expecte
         ("people\tbegins\n1.234\t10.15\n987\t9.30\n", {"decimal": ","}, [1234, 987]),
         ("people,begins\n1.234,10.15\n987,9.30\n", {"decimal": ","}, [1234, 987]),
         ("people   n\n 1.234   1\n   987   2\n", {"decimal": ","}, [1234, 987]),
+        ("temp,n\n1.234,1.000\n12.480,2.000\n", {"decimal": "."}, [1.234, 12.48]),
         ("temp|n\n21.375|1\n", {"decimal": "."}, [21.375]),
         ("weight\tn\n1,250\t1\n3,750\t2\n", {"decimal": ","}, [1.25, 3.75]),
         ('weight,n\n"1,250",1\n"3,750",2\n', {"decimal": ","}, [1.25, 3.75]),
@@ -96,25 +97,19 @@ def test_ambiguous_number_error_names_option(
     np.testing.assert_array_equal(read(tmp_path, text, **options).floats(name), expected)
 
 
-@pytest.mark.parametrize(
-    ("text", "seen", "other", "otherwise"),
-    [
-        ('temp,n\n"12,5",1\n7,2\n', [12.5, 7], ".", ["12,5", "7"]),  # or several answers to one question
-        ("temp,n\n1.234,1.000\n12.480,2.000\n", [1.234, 12.48], ",", [1234, 12480]),
-    ],
-)
-def test_ambiguous_decimal_mark_warns(
-    tmp_path: Path, text: str, seen: list[float], other: str, otherwise: list[Any]
-) -> None:
-    with pytest.warns(UserWarning, match=f"decimal='{other}'") as caught:
-        assert read(tmp_path, text).temp.tolist() == seen
-    assert len(caught) == 1
-    assert read(tmp_path, text, decimal=other).temp.tolist() == otherwise
+def test_possible_list_is_refused_until_script_or_file_shows_number(tmp_path: Path) -> None:
+    text = 'temp,n\n"1,5",1\n7,2\n'
+    with pytest.raises(ConfigError, match=r"(?s)'1,5' in column 'temp' can be read in two ways.*decimal=','"):
+        read(tmp_path, text)["temp"]
+    assert read(tmp_path, text).n.tolist() == [1, 2]
+    assert read(tmp_path, text).floats("temp").tolist() == read(tmp_path, text, decimal=",").temp.tolist() == [1.5, 7]
+    assert read(tmp_path, text, decimal=".").temp.tolist() == ["1,5", "7"]
+    assert read(tmp_path, text + '"3,05",3\n').temp.tolist() == [1.5, 7, 3.05]
 
 
 @pytest.mark.parametrize("options", [{"decimal": "."}, {"dtype": {"size": str}}])
 @pytest.mark.filterwarnings("error")
-def test_explicit_option_silences_three_decimals_warning(tmp_path: Path, options: dict[str, Any]) -> None:
+def test_explicit_option_resolves_three_decimals(tmp_path: Path, options: dict[str, Any]) -> None:
     assert float(read(tmp_path, "size,n\n1.234,1\n2.345,2\n", **options)["size"][0]) == 1.234
 
 
@@ -374,8 +369,8 @@ def test_possible_space_separator_warns(tmp_path: Path) -> None:
         read(tmp_path, text + "  7\n", sep=r"\s+")
 
 
-def test_codes_parsed_as_dates_warn(tmp_path: Path) -> None:
+def test_codes_that_may_be_dates_are_refused(tmp_path: Path) -> None:
     text = "goods,n\n01.11.11,1\n01.11.12,2\n"
-    with pytest.warns(UserWarning, match="read as dates.*dtype="):
+    with pytest.raises(ConfigError, match=r"(?s)a date or a code.*dayfirst=True.*dtype="):
         read(tmp_path, text)["goods"]
     assert read(tmp_path, text, dtype={"goods": str}).goods.tolist() == ["01.11.11", "01.11.12"]
