@@ -1,4 +1,5 @@
-"""Warns when options passed to ``paceline.init`` have no effect: they apply only under torchrun."""
+"""Refuses options of ``paceline.init`` that would change the result, where they have no effect: they apply only under
+torchrun. The others only decide how workers cooperate, so a script may keep them under any launcher."""
 
 from __future__ import annotations
 
@@ -8,11 +9,10 @@ from typing import Any
 
 from paceline.config import FIELD_ALIASES, Job, option_name
 from paceline.core.process.process_context import ProcessContext
-from paceline.errors import format_warning
-from paceline.protocol import messages
+from paceline.errors import UsageError, format_warning
 from paceline.system.shell_words import join_words
 
-# Options that change the result even with a single process. All other options only control how workers cooperate.
+# Options that change the result even with a single process.
 _SINGLE_PROCESS_OPTIONS = (
     "steps",
     "epochs",
@@ -25,38 +25,43 @@ _SINGLE_PROCESS_OPTIONS = (
 )
 
 
-def warn_if_launcher_ignores_options(options: Mapping[str, Any], context: ProcessContext) -> None:
-    """Warns that options passed to ``paceline.init`` are ignored, if they differ from the running job's settings. Does
-    not warn about settings that the user has changed on the command line."""
+def refuse_options_ignored_by_launcher(options: Mapping[str, Any], context: ProcessContext) -> None:
+    """Raises UsageError. Accepts settings that the user has changed on the command line, and those of a resumed run."""
     job = context.job
     default = Job(name="")
     ignored = {
-        name: value
-        for name, value in options.items()
-        if job.setting(name) == default.setting(name) and str(job.setting(name)) != str(value)
+        name: options[name]
+        for name in (*_SINGLE_PROCESS_OPTIONS, "data", "scale_lr", "split_batches")
+        if options.get(name) is not None and job.setting(name) == default.setting(name)
+        if str(job.setting(name)) != str(options[name])
     }
-    if ignored and context.rank == 0:
-        what = f"the run ignores {' and '.join(map(option_name, ignored))} in paceline.init"
-        why = "the script's options count only under torchrun"
-        context.channel.send(
-            messages.UserNotice(format_warning(what, why=why, fix=f"paceline run {_format_flags(ignored)}"))
-        )
+    if ignored and context.resume_checkpoint is None and job.engine != "torchrun":
+        raise _ignored_options_error(ignored, "paceline run")
 
 
-def warn_options_ignored_standalone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
-    """Warns that options are ignored because the script was started with plain ``python``. Checks ``paceline.init``'s
-    arguments and the PACELINE_* environment variables, but only options that would change the result."""
+def refuse_options_ignored_standalone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
+    """Raises UsageError for a script that was started with plain ``python``. A PACELINE_* variable gets only a warning,
+    since the script may have inherited it from a run."""
+    if ignored := {name: options[name] for name in _SINGLE_PROCESS_OPTIONS if options.get(name) is not None}:
+        raise _ignored_options_error(ignored, "paceline run --workers 1")
     variables = {
         FIELD_ALIASES.get(name, name): environment[variable]
         for name in (*_SINGLE_PROCESS_OPTIONS, *map(option_name, _SINGLE_PROCESS_OPTIONS))
         if (variable := f"PACELINE_{name.upper()}") in environment
     }
-    requested = {name: options.get(name, variables.get(name)) for name in _SINGLE_PROCESS_OPTIONS}
-    if ignored := {name: value for name, value in requested.items() if value is not None}:
-        what = f"the script trains without {' and '.join(map(option_name, ignored))}"
-        why = "started with plain python, it has no options"
-        text = format_warning(what, why=why, fix=f"paceline run --workers 1 {_format_flags(ignored)}")
+    if variables:
+        what = f"the script trains without {' and '.join(map(option_name, variables))}"
+        why = "started with plain python, it reads no PACELINE_ variable"
+        text = format_warning(what, why=why, fix=f"paceline run --workers 1 {_format_flags(variables)}")
         sys.stderr.write(f"paceline: {text}\n")
+
+
+def _ignored_options_error(options: Mapping[str, Any], command: str) -> UsageError:
+    return UsageError(
+        f"the script would train without {' and '.join(map(option_name, options))} of paceline.init",
+        why="the script's options count only under torchrun",
+        fix=f"{command} {_format_flags(options)}",
+    )
 
 
 def _format_flags(options: Mapping[str, Any]) -> str:

@@ -122,12 +122,12 @@ def train(optimizer, batches=lambda: loader):
 
 
 @pytest.mark.slow
-def test_ignored_script_options_warn(runner: Runner) -> None:
+def test_ignored_script_options_that_change_result_are_refused(runner: Runner) -> None:
     asking = SCRIPT.replace("paceline.init()", "paceline.init(pace='local:2', steps=5, seed=0, epochs=9)")
     ended = runner.run(asking, "--workers", "1", "--epochs", "1", args=["optimizer,loader"])
-    assert ended.code == 0, ended.err
-    assert "the run ignores pace and steps in paceline.init" in ended.err  # the command line has chosen the epochs
-    assert "paceline run --pace local:2 --steps 5 train.py" in ended.err
+    assert ended.code == 2, ended.err
+    assert "would train without steps of paceline.init" in ended.err  # the command line has chosen the epochs
+    assert "paceline run --steps 5 train.py" in ended.err
 
 
 # Data of each worker's own making: of torch's numbers, of numpy's, and split by Python's.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -110,27 +109,17 @@ def open_table(
 def _compare_lookup_options(
     path: str | os.PathLike[str], name: str, in_model: LookupOptions, in_file: LookupOptions
 ) -> None:
-    """Raises ConfigError if a table would pool or pad differently than in training. Differences that may be intentional
-    only cause a warning: the table's class, the form of offsets, or a padding id where training had none."""
-    if in_file == LookupOptions():  # the file does not record the lookup options
-        return
-    table = name or "the module itself"
-    warning = f"the model may answer differently than the one in {path}"
-    options = ["padding_idx", "mode", "include_last_offset"]
-    if (in_model.mode is None) != (in_file.mode is None):
-        options = ["padding_idx"]
-        trained_class = f"EmbeddingBag(mode={in_file.mode!r})" if in_file.mode else "Embedding"
-        warnings.warn(f"{warning}: {table} was trained as an {trained_class}", stacklevel=3)
-    for option in options:
+    """Raises ConfigError if a table would pool or pad differently than in training. As with ``load_state_dict``, the
+    model may have another class of table, another form of offsets, or a padding id where training had none."""
+    for option in ("padding_idx", "mode"):
         value = getattr(in_model, option)
         trained = getattr(in_file, option)
-        if value == trained:
-            continue
-        difference = f"{table} has {option}={value!r} in the model and {option}={trained!r} in the file"
-        if option != "include_last_offset" and trained is not None:
+        is_comparable = trained is not None and (option == "padding_idx" or value is not None)
+        if is_comparable and value != trained:
+            table = name or "the module itself"
+            why = f"{table} has {option}={value!r} in the model and {option}={trained!r} in the file"
             fix = f"build that table with {option}={trained!r}"
-            raise ConfigError(f"{path} does not fit the model", why=difference, fix=fix)
-        warnings.warn(f"{warning}: {difference}", stacklevel=3)
+            raise ConfigError(f"{path} does not fit the model", why=why, fix=fix)
 
 
 def _attach_mapped_rows(table: TableModule, rows: MappedRows) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from paceline.run.ignored_options import warn_options_ignored_standalone
+from paceline.errors import UsageError
+from paceline.run.ignored_options import refuse_options_ignored_standalone
 from paceline.run.initialization import is_distributed_rank, warn_of_independent_copies
 
 BATCH = {"SLURM_NTASKS": "4", "SLURM_PROCID": "0", "SLURM_JOB_ID": "7"}
@@ -47,14 +48,15 @@ def test_single_torchrun_process_counts_as_rank(environment: dict[str, str], is_
     ("options", "environment", "expected"),
     [
         ({"pace": "async"}, {"PACELINE_PACE": "async", "PACELINE_JOB_KEY_FILE": "job.key"}, ""),  # same result alone
-        ({"steps": 5}, {}, "without steps\n"),
-        ({"clip": 1.0}, {"PACELINE_EPOCHS": "3"}, "without epochs and clip\n"),
+        ({}, {"PACELINE_EPOCHS": "3"}, "without epochs\n"),
     ],
 )
-def test_standalone_script_names_ignored_options(
+def test_standalone_script_refuses_ignored_arguments_and_names_ignored_variables(
     options: dict[str, object], environment: dict[str, str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    warn_options_ignored_standalone(options, environment)
+    refuse_options_ignored_standalone(options, environment)
     stderr = capsys.readouterr().err
     assert expected in stderr
     assert bool(stderr) == bool(expected)
+    with pytest.raises(UsageError, match=r"paceline run --workers 1 --clip 1\.0 "):
+        refuse_options_ignored_standalone({**options, "clip": 1.0}, environment)

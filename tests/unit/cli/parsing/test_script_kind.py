@@ -100,7 +100,6 @@ def test_plain_script_counts_as_wrap_with_option_that_needs_it() -> None:
     assert resolve_new_run(["train.py"], {})[0].to_job("train").script_kind == "plain"
     job = resolve_new_run(["train.py"], {"pace": "async"})[0].to_job("train")
     assert not job.is_ddp_script
-    assert "--pace async needs a script that calls run.wrap" in library_warnings(job, SCRIPT)[0]
 
 
 def test_plain_script_with_own_loop_is_refused_with_option_that_needs_wrap() -> None:
@@ -216,9 +215,3 @@ def test_library_loop_with_paceline_api_gets_warning(source: str, num_warnings: 
     write("train.py", source)
     warnings = library_warnings(resolve_new_run(["train.py"], {})[0].to_job("train"), SCRIPT)
     assert ["miscounts" in warning for warning in warnings] == [True] * num_warnings
-
-
-def test_mixed_precision_without_accelerate_gets_warning() -> None:
-    job = Job("train", script_kind="ddp", script_env="ACCELERATE_MIXED_PRECISION=bf16")
-    assert "torch.autocast" in library_warnings(job, SCRIPT)[0]
-    assert library_warnings(replace(job, script_kind="accelerate"), SCRIPT) == []

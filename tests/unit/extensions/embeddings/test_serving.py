@@ -129,19 +129,18 @@ def test_model_that_pools_or_pads_differently_is_refused(options: dict[str, Any]
 
 
 @pytest.mark.parametrize(
-    ("trained", "served", "message"),
+    ("trained", "served"),
     [
-        (paceline.Embedding, partial(paceline.Embedding, padding_idx=0), "padding_idx=None in the file"),
-        (paceline.Embedding, paceline.EmbeddingBag, "trained as an Embedding$"),
-        (paceline.EmbeddingBag, paceline.Embedding, "trained as an EmbeddingBag.mode='mean'"),
-        (paceline.EmbeddingBag, partial(paceline.EmbeddingBag, include_last_offset=True), "offset=False in the file"),
+        (paceline.Embedding, partial(paceline.Embedding, padding_idx=0)),
+        (paceline.Embedding, paceline.EmbeddingBag),
+        (paceline.EmbeddingBag, paceline.Embedding),
+        (paceline.EmbeddingBag, partial(paceline.EmbeddingBag, include_last_offset=True)),
     ],
 )
-def test_setting_that_serving_may_change_warns(trained: Any, served: Any, message: str, ssh_path: Path) -> None:
+@pytest.mark.filterwarnings("error")
+def test_serving_may_change_class_offsets_and_new_padding(trained: Any, served: Any, ssh_path: Path) -> None:
     trained(2).export(ssh_path)
-    with pytest.warns(UserWarning, match=message) as caught:
-        paceline.open_model(served(2), ssh_path)
-    assert [warning.filename for warning in caught] == [__file__]
+    paceline.open_model(served(2), ssh_path)
 
 
 @pytest.mark.filterwarnings("error")
