@@ -18,6 +18,7 @@ from paceline.cli.parsing.command_table import COMMANDS
 from paceline.cli.parsing.options import resolve_output_flags
 from paceline.cli.terminal.output import build_json_result, print_error, print_json
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors, reopen_closed_std_streams
+from paceline.config.forwarded_variables import forward_credentials_by_name
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import Interrupted, PacelineError, UsageError
 from paceline.system.file_io import open_file
@@ -40,6 +41,10 @@ def main(tokens: Sequence[str] | None = None) -> NoReturn:
         signal.signal(signal.SIGINT, InterruptCounter().raise_on_new_stop_signal)
     if args and args[0] in _TRAINING_COMMANDS:
         ignore_stdio_write_errors()
+        num_words = len(split_script_args(args)[0])
+        args[:num_words] = forward_credentials_by_name(args[:num_words])
+        if tokens is None:
+            sys.argv[1:] = args  # a run records its command
     try:
         code = run_command_line(args)
         sys.stdout.flush()

@@ -4,12 +4,31 @@ that is given by name stays out of the run's files."""
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from paceline.errors import format_names, format_warning
 
 EncodedVariables: TypeAlias = dict[str, bytes]  # for another machine; a value need not be UTF-8
+
+# Names such as EOS_TOKEN or CACHE_KEY do not match: a resume needs their stored values.
+_CREDENTIAL_NAME = re.compile(
+    r"(\w+_)?((HF|HUB|GITHUB|API|ACCESS|AUTH|SESSION|TRACKING)_TOKEN|(API|ACCESS|SECRET)_KEY|SECRET|PASSWORD)"
+)
+
+
+def forward_credentials_by_name(words: Sequence[str]) -> list[str]:
+    """Returns paceline's options with ``--env HF_TOKEN`` for ``--env HF_TOKEN=VALUE``, and likewise for other
+    credentials. Sets these variables in this process, so that no file, tracker or invitation gets their values."""
+    result = list(words)
+    for index, word in enumerate(words):
+        flag = "--env=" if word.startswith("--env=") else ""
+        name, equals, value = word.removeprefix(flag).partition("=")
+        if equals and (flag or result[index - 1 : index] == ["--env"]) and _CREDENTIAL_NAME.fullmatch(name):
+            os.environ[name] = value
+            result[index] = flag + name
+    return result
 
 
 def parse_variables(items: Iterable[str]) -> dict[str, str | None]:
