@@ -189,7 +189,8 @@ def test_machines_join_through_two_nats_and_leave_while_first_trains(start: Star
     ended, stayed = running.end(), staying.end()
     assert (ended.code, stayed.code, starts(machines), machines.max_rollback(0) <= 0) == (0, 0, "012", True), ended.out
     assert "this machine has trained on" in stayed.out
-    assert not any(machines.caches[2].glob("paceline/.keys/*"))
+    assert [path for path in machines.caches[2].glob("paceline/**/*") if path.is_file()] == [], stayed.out
+    assert any(machines.caches[1].glob("paceline/**/data.txt")), "a machine that has left may come back"
     secrets = invited.out.strip().encode(), parse_invitation(invited.out).secret
     files = [path for root in (*machines.disks, *machines.caches) for path in root.rglob("*") if path.is_file()]
     assert not [path for path in files for secret in secrets if secret in path.read_bytes()]

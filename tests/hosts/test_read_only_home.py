@@ -62,7 +62,7 @@ def test_invited_machine_with_read_only_home_trains(tmp_path: Path) -> None:
         running = machines.paceline(0, "run", "--open", "train.py", f"at:{machines.shared_directory}")
         machines.await_steps(0)
         (invitation := machines.shared_directory / "invitation").write_text(machines.paceline(0, "invite").end().out)
-        joined = machines.paceline(1, "join", "--yes", "--invitation", str(invitation))
+        joined = machines.paceline(1, "join", "--yes", "--keep-files", "--invitation", str(invitation))
         joined.wait_for_output("this machine trains")
         machines.finish()
         assert (running.end().code, joined.end().code, len(list_temporary_runs(machines))) == (0, 0, 1)

@@ -12,10 +12,12 @@ from paceline.cli.parsing.options import Flags, int_option
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import ConfigError, UsageError, format_names
 from paceline.paces import MAX_WORKERS
+from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
 from paceline.starters.invitations.join_messages import RunOffer
 from paceline.starters.invitations.joined_agent import JoinedAgent
 from paceline.starters.invitations.requirements import select_missing
+from paceline.starters.invitations.run_cleanup import delete_run_files
 from paceline.system import linux_features
 from paceline.system.shell_words import join_words
 from paceline.system.signals import handle_signals, list_stop_signals
@@ -39,11 +41,14 @@ def join_by_invitation(flags: Flags) -> int:
     client.accept_invitation()
     with handle_signals(list_stop_signals(), InterruptCounter().raise_on_new_stop_signal):
         with suppress(KeyboardInterrupt):
-            _train_until_done(client, num_workers)
+            config = _train_until_done(client, num_workers)
             client.delete_machine_key()
+            if not flags.get("keep_files"):
+                _delete_files(config)
             return 0
         with suppress(OSError):  # the terminal was closed
             print("This machine has left. To return, type paceline join, and paste the same invitation.")
+            print("It keeps its copies of the data until then. To delete them: paceline clean --older-than 0")
     return 0
 
 
@@ -82,17 +87,26 @@ def _confirm() -> bool:
     return False
 
 
-def _train_until_done(client: JoinClient, num_workers: int) -> None:
-    """Joins again after each stop, failure or restart of the run."""
+def _train_until_done(client: JoinClient, num_workers: int) -> AgentConfig:
+    """Joins again after each stop, failure or restart of the run. Returns the settings of this machine's last agent."""
     last_reason = ""
     while True:
         try:
             with closing(JoinedAgent(client.get_ticket(num_workers))) as agent:
                 last_reason = ""
                 if JoinedMachine(agent, client).follow():
-                    return
+                    return agent.config
         except RunUnavailableError as error:
             if (reason := error.what.partition(": ")[0]) != last_reason:
                 last_reason = reason
                 print(f"{reason}; this machine waits until the run is reachable or resumed. Ctrl-C leaves", flush=True)
         time.sleep(_RETRY_INTERVAL_S)
+
+
+def _delete_files(config: AgentConfig) -> None:
+    if kept := delete_run_files(config):
+        names = _escape_control_characters(format_names(kept))
+        print(f"These files stay here, since they may be the only copy, or are still needed: {names}")
+        print("To delete them: paceline clean --older-than 0")
+    else:
+        print("This machine keeps none of the run's data and logs.")

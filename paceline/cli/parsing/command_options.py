@@ -67,6 +67,7 @@ INVITE_OPTIONS = {
 JOIN_OPTIONS = {
     "--invitation FILE": "read the invitation from this file [default: a prompt, or standard input]",
     "--workers, -n N": "number of workers on this machine [default: 1]",
+    "--keep-files": "keep the run's data and logs on this machine when the run is done",
     "--yes": "run the inviter's command without asking",
 }
 PEER_OPTION = {

@@ -22,6 +22,7 @@ from paceline.system.paths import realpath, with_slashes
 from paceline.system.users import user_id
 
 RUNNING = "running"
+STARTING = "a run may be starting"
 # The longest expected delay between updating the copied files and starting the run's first process on this machine.
 _START_TIMEOUT_S = 3600.0
 _MAX_ONLY_COPIES = 10
@@ -48,16 +49,21 @@ def find_copies(name_pattern: str) -> list[dict[str, Any]]:
 
 def add_only_copies(found: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Adds to each description some files in it that a script has written, and that no other machine has."""
+    paths = list_only_copies()
+    for each in found:
+        own = [path for path in paths if path.startswith(realpath(each["path"]) + "/")][:_MAX_ONLY_COPIES]
+        each["only_copies"] = [os.fsencode(path).decode(errors="replace") for path in own]
+    return found
+
+
+def list_only_copies() -> list[str]:
+    """Returns the files that a script has written here, and that no other machine has."""
     paths = []
     for copy in _list_project_copies("*@*"):
         for mark in glob.glob(glob.escape(copy) + "/written/*"):  # as in local_copies.py
             with suppress(OSError), open(mark, "rb") as file:
                 paths.append(os.fsdecode(file.read()))
-    paths = sorted(filter(os.path.isfile, paths))
-    for each in found:
-        own = [path for path in paths if path.startswith(realpath(each["path"]) + "/")][:_MAX_ONLY_COPIES]
-        each["only_copies"] = [os.fsencode(path).decode(errors="replace") for path in own]
-    return found
+    return sorted(filter(os.path.isfile, paths))
 
 
 def _list_project_copies(name_pattern: str) -> list[str]:
@@ -96,7 +102,7 @@ def inspect_directory(path: str, run: str = "") -> dict[str, Any]:
     if errors:
         why_kept = "not readable"
     if not (run or is_link) and _may_be_starting(path, locks):
-        why_kept = "a run may be starting"
+        why_kept = STARTING
     if _has_process(path) or (not (run or is_link) and _is_in_use(path)):
         why_kept = "a process uses it"
     try:
