@@ -184,8 +184,8 @@ Examples:
         {"RUN...": "runs to show side by side, each by directory, name or part of its name [default: the newest]"},
         {"Options": DASHBOARD_OPTIONS | RUN_DIR_OPTION},
         """\
-Needs plotly: pip install plotly. Only this machine can open the
-page; from another one, forward the port: ssh -L 29780:127.0.0.1:29780 HOST
+Needs plotly: pip install plotly. The page needs the token in the printed
+address. From another machine, forward the port: ssh -L 29780:127.0.0.1:29780 HOST
 
 Examples:
   paceline dashboard
