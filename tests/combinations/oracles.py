@@ -147,7 +147,7 @@ def _check_samples(row: Row, result: dict[str, Any]) -> Iterator[str]:
             yield f"half {half} of the model has trained on {repeated} samples more than once in an epoch"
         if {"quorum", "break"} <= row:  # the script also counts the batches that come again
             is_right = 0 < sum(trained) <= EPOCHS * expected
-        else:  # ``drop_last`` also applies to the rest of an epoch that is divided again (guarantees.md, Limits)
+        else:  # ``drop_last`` also applies to the rest of an epoch that is divided again (guarantees.md)
             max_dropped = BATCH_SIZE - 1 if "uneven" in row and _may_divide_again(row) else 0
             is_right = max(trained) == expected and 0 <= EPOCHS * expected - sum(trained) <= max_dropped
             is_right &= not any(trained[EPOCHS:])

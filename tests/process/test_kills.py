@@ -12,6 +12,29 @@ from tests.support.processes.runner import Runner, await_death, open_pids
 SAMPLES, EPOCHS, KILLS = 1200, 3, 6
 
 
+SECOND_WORKER_DIES = """
+import os, signal
+
+import paceline, torch
+
+weight = torch.nn.Parameter(torch.zeros(()))
+run = paceline.init()
+optimizer, loader = run.wrap(torch.optim.SGD([weight], 0.1), torch.utils.data.DataLoader(range(20)))
+for batch in loader:
+    (weight * batch).mean().backward()
+    optimizer.step()
+    if run.rank == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.long
+def test_crash_with_served_data_ends_the_run_whatever_min_workers_is(runner: Runner) -> None:
+    ended = runner.run(SECOND_WORKER_DIES, "--workers", "2", "--data", "served", "--min-workers", "1")
+    assert ended.code != 0
+    assert "was killed by SIGKILL" in ended.err
+
+
 @pytest.mark.parametrize(
     "options",
     [
