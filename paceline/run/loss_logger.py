@@ -10,6 +10,7 @@ from torch import optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.amp.grad_scaler import GradScaler
 
+from paceline.core.params.optimizers import parameter_set
 from paceline.core.patches import patch_list
 from paceline.core.worker.worker import Worker
 
@@ -50,7 +51,9 @@ class LossLogger:
             self._total = loss.detach().float() + (0 if self._total is None else self._total.to(loss.device))
 
     def after_step(self, optimizer: optim.Optimizer) -> None:
-        """With several optimizers, as in a GAN, logs only the first one's loss."""
-        if self.is_enabled and self._total is not None and optimizer is self._worker.dist_optimizers[0].optimizer:
+        """With several optimizers, as in a GAN, logs only the loss of the first one and of its successors."""
+        first = self._worker.dist_optimizers[0].optimizer
+        is_logged = optimizer is first or not parameter_set(first).isdisjoint(parameter_set(optimizer))
+        if self.is_enabled and self._total is not None and is_logged:
             self._worker.runtime.log(self._total.item(), {})
         self._total = None

@@ -1,7 +1,7 @@
 """Redirects a reference to ``optimizer.step`` that a script took before paceline wrapped the optimizer.
 
 ``step = torch.compile(optimizer.step)`` is such a reference. It calls the method of the class, which would neither
-average gradients nor save checkpoints.
+average gradients nor save checkpoints. An optimizer that is wrapped only as its step begins is redirected likewise.
 """
 
 from __future__ import annotations
@@ -21,12 +21,20 @@ StepFn = Callable[..., Any]
 
 # Optimizer -> (the method of its class, its wrapped step). The wrapped step refers to the optimizer, so it is weak.
 _redirects = WeakKeyDictionary[optim.Optimizer, tuple[StepFn | None, ref[StepFn]]]()
+_callback_by_unwrapped = WeakKeyDictionary[optim.Optimizer, Callable[[optim.Optimizer], None]]()
 
 
 def redirect_references(optimizer: optim.Optimizer, wrapped_step: StepFn) -> None:
     """Makes the ``step`` of the optimizer's class call ``wrapped_step``, which the caller must keep alive."""
     method = patch_list.STEP_REFERENCES.wrap_in_place("profile_hook_step", type(optimizer).step, _call_step)
+    _callback_by_unwrapped.pop(optimizer, None)
     _redirects[optimizer] = method, ref(wrapped_step)
+
+
+def call_before_unwrapped_steps(optimizer: optim.Optimizer, callback: Callable[[optim.Optimizer], None]) -> None:
+    """Calls ``callback`` before each step of the optimizer, until it is wrapped. The callback may wrap it."""
+    patch_list.STEP_REFERENCES.wrap_in_place("profile_hook_step", type(optimizer).step, _call_step)
+    _callback_by_unwrapped[optimizer] = callback
 
 
 def make_direct_step(optimizer: optim.Optimizer) -> Callable[[], Any]:
@@ -53,5 +61,7 @@ def _call_step(method: StepFn, original: StepFn, optimizer: optim.Optimizer, *ar
 
 @_disable_dynamo
 def _find_wrapped_step(optimizer: optim.Optimizer, method: StepFn) -> StepFn | None:
+    if (callback := _callback_by_unwrapped.get(optimizer)) is not None:
+        callback(optimizer)
     redirect = _redirects.get(optimizer)
     return redirect[1]() if redirect is not None and redirect[0] is method else None  # not for ``super().step()``

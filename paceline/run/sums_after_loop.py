@@ -40,9 +40,9 @@ def compute_sums_before_leaving(run: object) -> list[PartingSum]:
     if not loops or not loops[0].is_fetching_item():
         return []
     loop = loops[0]
-    before, after = _statements_around_loop(loop)
+    before, after = statements_around_loop(loop)
     variables = loop.frame.f_globals | frame_locals(loop.frame)
-    names = {*_iter_accumulated_names(loop.statement)} & {name for each in before for name in _assigned_names(each)}
+    names = {*_iter_accumulated_names(loop.statement)} & {name for each in before for name in assigned_names(each)}
     totals = {name: variables[name] for name in names if name in variables}
     file = os.path.basename(loop.frame.f_code.co_filename)
     sums = list[PartingSum]()
@@ -64,7 +64,7 @@ def compute_sums_before_leaving(run: object) -> list[PartingSum]:
     return sums
 
 
-def _statements_around_loop(loop: RunningLoop) -> tuple[Sequence[ast.stmt], Sequence[ast.stmt]]:
+def statements_around_loop(loop: RunningLoop) -> tuple[Sequence[ast.stmt], Sequence[ast.stmt]]:
     """Returns the statements before and after the loop, at its indentation."""
     statements = code_statements(loop.frame.f_code)
     inner_blocks = [
@@ -87,7 +87,7 @@ def _iter_accumulated_names(loop: ast.stmt) -> Iterator[str]:
                 yield name
 
 
-def _assigned_names(statement: ast.stmt) -> list[str]:
+def assigned_names(statement: ast.stmt) -> list[str]:
     nodes = ast.walk(statement) if isinstance(statement, ast.Assign | ast.AnnAssign) else ()
     return [node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)]
 

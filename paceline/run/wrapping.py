@@ -22,19 +22,15 @@ from paceline.core.params.optimizers import has_lr, inner_optimizers, parameter_
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
-from paceline.errors import format_warning
+from paceline.errors import ConfigError
 from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.lr_scaling import OptimizerFamily
-from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
+from paceline.protocol.messages import NOTE_ONCE
 from paceline.run import scheduler_patch
 from paceline.run.pickling import hide_patches_from_pickle, patch_optimizer_getstate
 from paceline.run.step_references import make_direct_step, redirect_references
 
 _OWN_LR_NOTE = "note: {} keeps its learning rate: --scale-lr auto is for optimizers that step like SGD or Adam"
-_NO_LR_WARNING = format_warning(
-    "--scale-lr has no effect on a parameter group without a learning rate",
-    fix="give the optimizer a value for lr, or use --scale-lr 1",
-)
 
 
 class WrappedOptimizer:
@@ -51,8 +47,10 @@ class WrappedOptimizer:
         worker: Worker,
         models: Sequence[nn.Module],
         after_step: Callable[[optim.Optimizer], None] = lambda _: None,
+        before_norm: Callable[[set[int]], None] = lambda _: None,
     ) -> None:
-        """Blocks until every worker has wrapped its optimizer. Calls ``after_step`` after each applied gradient."""
+        """Blocks until every worker has wrapped its optimizer. Calls ``after_step`` after each applied gradient, and
+        ``before_norm`` with the ``id`` of each tensor in a gradient norm."""
         outer = optimizer
         (optimizer, *sibling_optimizers) = inner_optimizers(optimizer)
         check_required_closure(optimizer)
@@ -62,6 +60,7 @@ class WrappedOptimizer:
         self._worker = worker
         self._models = models
         self._after_step_callback = after_step
+        self._before_norm_callback = before_norm
         self._original_step = make_direct_step(optimizer)
         self._optimizer_index = len(worker.dist_optimizers)
         self.dist_optimizer = self._register_with_worker()
@@ -82,7 +81,7 @@ class WrappedOptimizer:
             if hasattr(outer, "_optimizer_original_step_method"):  # accelerate has stored the old ``step``: update it
                 outer.__setstate__({})
         for sibling in sibling_optimizers:
-            WrappedOptimizer(sibling, worker, models, after_step)
+            WrappedOptimizer(sibling, worker, models, after_step, before_norm)
 
     def _register_with_worker(self, replaces: int | None = None) -> DistOptimizerBase:
         """Shares the optimizer's parameters with the other workers. All workers must make this call at the same line of
@@ -120,10 +119,12 @@ class WrappedOptimizer:
         keeps_batch = (BatchSplit.DIVIDED, BatchSplit.SIZED_BY_SCRIPT)
         if is_auto and runtime.propose_batch_split(BatchSplit.UNDECIDED) in keeps_batch:
             return
-        if is_other_family:
-            runtime.show_notice(_OWN_LR_NOTE.format(type(self._optimizer).__name__), NOTE_ONCE)
-        else:
-            runtime.show_notice(_NO_LR_WARNING, SHOW_ONCE)
+        if not is_auto:
+            raise ConfigError(
+                "--scale-lr cannot scale a parameter group without a learning rate",
+                fix="give the optimizer a value for lr, or use --scale-lr 1",
+            )
+        runtime.show_notice(_OWN_LR_NOTE.format(type(self._optimizer).__name__), NOTE_ONCE)
 
     def _install_state_view(self, dist_optimizer: DistOptimizerBase) -> None:
         if dist_optimizer.original_step_caller is not None:
@@ -163,12 +164,11 @@ class WrappedOptimizer:
             # Called for its side effect: copies the optimizer state out of the old shared memory.
             self._optimizer.state_dict()
             self.dist_optimizer.remove_hooks()
-            if (unwrapped_check := self._worker.runtime.unwrapped_check) is not None:
-                unwrapped_check.formerly_wrapped_params += self.dist_optimizer.parameters
             self.dist_optimizer = self._register_with_worker(replaces=self._optimizer_index)
 
     def _reregister_for_grad_norm(self, tensor_ids: set[int]) -> None:
         """Shares new parameters, if ``tensor_ids`` has a parameter or a gradient of this optimizer."""
+        self._before_norm_callback(tensor_ids)
         parameters = parameter_set(self._optimizer)
         if not all(map(is_excluded_from_layout, parameters.difference(self.dist_optimizer.parameters))) and any(
             id(parameter) in tensor_ids or id(parameter.grad) in tensor_ids for parameter in parameters
@@ -196,14 +196,16 @@ class WrappedOptimizer:
         closure_loss, result.loss = result.loss, None
         return closure_loss
 
-    def _warn_of_closure_use(self) -> None:
+    def _check_closure_use(self) -> None:
+        """Raises ConfigError if a trial shows that a worker cannot call the closure in the optimizer's place."""
         if not self._has_checked_closure:
             self._has_checked_closure = True
-            if (use := detect_closure_use(self._optimizer)) is not ClosureUse.ONCE:
-                verb = "may differ" if use is ClosureUse.UNKNOWN else "differ"
-                what = f"{type(self._optimizer).__name__} {use.value}, so its results {verb} from one process's"
-                why = "a worker calls the closure once, exchanges the gradients, and steps without the closure"
-                self._worker.runtime.show_notice(format_warning(what, why=why, fix="use SGD, Adam or AdamW"), SHOW_ONCE)
+            if (use := detect_closure_use(self._optimizer)) in (ClosureUse.REPEATED, ClosureUse.OTHER):
+                raise ConfigError(
+                    f"{type(self._optimizer).__name__} is not supported: it {use.value}",
+                    why="a worker calls the closure once, exchanges the gradients, and steps without the closure",
+                    fix="use SGD, Adam or AdamW",
+                )
 
     def _patch_step(self) -> None:
         optimizer = self._optimizer
@@ -213,7 +215,7 @@ class WrappedOptimizer:
         def step(closure: Callable[[], Any] | None = None) -> Any:
             loss = None
             if closure is not None:
-                self._warn_of_closure_use()
+                self._check_closure_use()
                 with torch.enable_grad():
                     loss = closure()
             self._worker.resume_setup_checker.before_step(self._optimizer_index)

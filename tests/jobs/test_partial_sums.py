@@ -1,4 +1,4 @@
-"""A script is warned if, and only if, it divides one worker's sum by the size of all data."""
+"""A script that divides one worker's sum by the size of all data gets the mean of one process, or is refused."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from paceline.protocol.messages import UserNotice
-from tests.support.jobs.driver import local_runtime, run_job
+from paceline.errors import ConfigError
+from tests.support.jobs.driver import run_job
 
 SCRIPT = """
 import torch
@@ -49,8 +49,6 @@ ENDINGS = [
     ("total /= len(loader.sampler)\nreturn total", CALL),
     ("count = data.size(0)\nreturn float(100.0 * total) / count / 100", CALL),
     ("return total / sizes['train']", CALL),
-    ("return total / 24", CALL),
-    ("return stats['loss'] / all_batches", CALL),
     ("return sum(losses) / all_batches", CALL),
     ("return total, seen", "loss_sum, _ = train()\nmean = loss_sum / data.shape[0]"),
     ("seen = run.sum(seen)\nreturn total / len(data)", CALL),
@@ -67,24 +65,26 @@ ENDINGS = [
 ]
 
 
-@pytest.mark.parametrize(("after", "call"), ENDINGS)
-def test_warns_exactly_if_mean_is_wrong(after: str, call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = tmp_path / "train.py"
+def run_script(after: str, call: str, directory: Path, **options: Any) -> list[float]:
+    script = directory / "train.py"
     script.write_text(SCRIPT.replace("AFTER", indent(dedent(after), "    ")).replace("CALL", call))
-    notices: list[str] = []
+    return run_job(lambda run: runpy.run_path(str(script), {"run": run})["mean"], **options)
 
-    def body(run: Any) -> float:
-        channel = local_runtime(run).context.channel
-        send = channel.send
 
-        def record(message: Any, *rest: Any) -> None:
-            if isinstance(message, UserNotice):
-                notices.append(message.text)
-            send(message, *rest)
+@pytest.mark.parametrize(("after", "call"), ENDINGS)
+def test_mean_is_that_of_one_process(after: str, call: str, tmp_path: Path) -> None:
+    assert run_script(after, call, tmp_path) == [1.0, 1.0]
 
-        monkeypatch.setattr(channel, "send", record)
-        return runpy.run_path(str(script), {"run": run})["mean"]
 
-    mean, _ = run_job(body, workers=2)
-    assert mean in (0.5, 1.0)
-    assert sum("so the result is too small" in text and "train.py:" in text for text in notices) == (mean == 0.5)
+def test_mean_is_right_with_unequal_shares_on_other_hosts(tmp_path: Path) -> None:
+    assert run_script(*ENDINGS[0], tmp_path, workers=5, elsewhere=True) == [1.0] * 5
+
+
+def test_divisor_that_equals_the_size_by_chance_leaves_the_sum_alone(tmp_path: Path) -> None:
+    assert run_script("epochs = 12\nreturn total / epochs", CALL, tmp_path) == [1.0, 1.0]
+
+
+@pytest.mark.parametrize("after", ["return stats['loss'] / all_batches", "return total / len(data), total / seen"])
+def test_sum_that_cannot_be_replaced_is_refused(after: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"train.py:\d+ divides .* too small"):
+        run_script(after, CALL, tmp_path)

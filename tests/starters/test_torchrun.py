@@ -142,18 +142,11 @@ def test_two_rank_pipeline_resumes_within_first_epoch(runner: Runner) -> None:
 
 
 @pytest.mark.long
-def test_unwrapped_objects_warn(runner: Runner) -> None:
+def test_optimizer_that_script_has_not_wrapped_is_adopted(runner: Runner) -> None:
     runner.write("train.py", LEAVING_OUT)
-    ended = torchrun(runner, "train.py", "optimizer,all").end()
-    assert ended.code == 0, ended.err
-    (warning,) = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
-    assert warning.startswith("warning: no data loader is wrapped")
-    ended = torchrun(runner, "train.py", "loader", PACELINE_RUN_DIR="others").end()
-    assert ended.code == 0, ended.err
-    assert (
-        "warning: an optimizer is not wrapped, so each worker trained its own copy of weight and 1 more parameter"
-        in ended.out
-    )
+    ended = torchrun(runner, "train.py", "loader").end()
+    assert (ended.code, ended.summary["steps"]) == (0, 12), ended.err
+    assert not [event for event in ended.events if event.get("kind") == "alarm"]
 
 
 @pytest.mark.long

@@ -18,10 +18,6 @@ class Check:
 
     def before_loop(self, loader: int, *, is_nested: bool) -> None: ...
 
-    def before_batch(self) -> None: ...
-
-    def before_zero_grad(self) -> None: ...
-
     def on_step_call(self) -> None:
         """Runs in every ``optimizer.step()``. A replayed or skipped step has no further events."""
 
@@ -41,8 +37,6 @@ class Check:
         """Runs last in a step, so any later read of the model or its gradients is the script's."""
 
     def after_trained_batch(self) -> None: ...
-
-    def before_sum(self) -> None: ...
 
     def after_epoch(self, position: str, epoch: int, loader: int | None) -> None:
         """Runs when all workers have finished the epoch. ``position`` names this moment in messages. ``loader`` is None

@@ -25,7 +25,11 @@ class DuplicateGradientCheck(Check):
 
     def on_own_gradients(self, index: int) -> None:
         """Hashes the first few nonzero gradients, then reports one hash of them all."""
-        if index or len(self._gradient_fingerprints) == _NUM_HASHED_STEPS:
+        if (
+            index
+            or self._dist_optimizers[0].has_averaged_gradients
+            or len(self._gradient_fingerprints) == _NUM_HASHED_STEPS
+        ):
             return
         parameters = self._dist_optimizers[0].parameters
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]

@@ -1,5 +1,4 @@
-"""Warns if models, optimizers or loaders are not passed to ``run.wrap``, or if evaluation results are not summed over
-the workers.
+"""Warns if results from a wrapped loader are not summed over the workers, or a schedule is sized by undivided data.
 
 Warns only if the mistake is beyond doubt. A script that reads its rank may shard the data itself, and one that reads
 the number of workers may adjust its schedules to it.
@@ -11,18 +10,12 @@ import threading
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from torch import nn
-
 from paceline.config import Job
 from paceline.core.advice.lr_schedule_check import LrScheduleLengthCheck
-from paceline.core.advice.unwrapped_optimizers import UnwrappedOptimizerFinder
-from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.steps.worker_progress import ShardEvaluationRecord, WorkerProgress
 from paceline.errors import format_warning
 
-_FIRST_CHECK_STEP = 10  # the script is checked after this many steps, or batches if it has no optimizer
 _UNSUMMED_EVAL_WARNING = format_warning(
     "each worker evaluated only its own part of the data, and the results were not added up",
     why="the data loader of the evaluation is wrapped, so its batches are divided among the workers",
@@ -34,13 +27,6 @@ _READER_THREAD_WARNING = format_warning(
     why="the other workers do not wait for a worker whose loader has no more batches",
     fix="wrap what the training loop iterates over: loader = run.wrap(Prefetcher(DataLoader(...)))",
 )
-
-
-def _unwrapped_optimizer_warning(trained: str) -> str:
-    return format_warning(
-        f"an optimizer is not wrapped, so each worker trained its own copy of {trained}",
-        fix="model, optimizer, loader = run.wrap(model, optimizer, loader), also for those created later",
-    )
 
 
 def _shard_only_loop_warning(line: str) -> str:
@@ -67,25 +53,12 @@ def _is_epoch_summed(epoch: ShardEvaluationRecord, epochs: Sequence[ShardEvaluat
     return epoch.start_batch < (summed_at if evaluation is None else evaluation.last_reduce_batch)
 
 
-def _local_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
-    """Returns the named parameters whose values are in this process.
-
-    With ``--local-parties``, the other parameters are in a process that may be waiting for this one, so reading them
-    could deadlock.
-    """
-    return [
-        (name, parameter)
-        for name, parameter in model.named_parameters()
-        if not (is_remote(parameter) or is_active_rows_weight(parameter))
-    ]
-
-
 class UnwrappedCheck:
-    """Warns about models, optimizers and loaders that a script has not passed to ``run.wrap``.
+    """Warns about a script that uses a wrapped loader as if it had all the data.
 
     ``context`` is None if this process cannot see which loaders were used for evaluation. ``has_script_read_rank``: the
     script has read its rank. ``has_called_run_store``: it has called ``run.store``, which can also sum results over
-    workers. ``remote_warnings``: warnings that were found on another host.
+    workers.
     """
 
     def __init__(
@@ -94,39 +67,23 @@ class UnwrappedCheck:
         *,
         script_read_rank: bool = False,
         has_store: bool = False,
-        remote_warnings: Sequence[str] = (),
     ) -> None:
         self._context = context
         self.has_script_read_rank = script_read_rank
-        self._remote_warnings = remote_warnings
         self.has_script_read_num_workers = script_read_rank  # True if the script has read the number of workers
         self._has_per_worker_data = context is not None and context.job.data == "own"
         self.has_called_run_store = has_store
-        # (model, hashes of its parameters when wrapped).
-        self._models_with_param_hashes: list[tuple[nn.Module, list[int]]] = []
-        sees_steps = context is not None and context.rank == 0 and context.job.workers > 1
-        self._unwrapped_optimizer_finder = UnwrappedOptimizerFinder() if sees_steps else None
         self.lr_schedule_check = LrScheduleLengthCheck()
         self._steps_at_last_lr_check = 0  # ``progress.num_worker_steps`` at the last check
         self._has_overlong_lr_schedule = False  # True once the rates have shown a schedule that is too long
-        # True once the script was found to step an optimizer that it has not wrapped.
-        self._has_unwrapped_optimizer = False
         self._has_unsummed_eval = False  # True once an evaluation was found whose results were not added up
         # True once the user was warned of a loop that reads only this worker's shard of the training data.
         self.has_warned_of_shard_only_loop = False
-        # Parameters that a wrapped optimizer trained before the script changed its parameter list.
-        self.formerly_wrapped_params: list[nn.Parameter] = []
         # This worker's step count at the last check for loops over only its shard.
         self._steps_at_last_shard_loop_check = 0
         # Batch count at the start of the last loop over only this worker's shard.
         self._shard_only_loop_start_batch = -1
         self._issued_warnings: set[str] = set()
-        self._has_warned_of_optimizer = False
-
-    def record_initial_param_hashes(self, model: nn.Module) -> None:
-        self._models_with_param_hashes.append(
-            (model, [params_fingerprint([parameter]) for _, parameter in _local_parameters(model)])
-        )
 
     def find_new_warnings(
         self,
@@ -139,32 +96,18 @@ class UnwrappedCheck:
         reader_thread_id: int | None = None,
         active_loaders: Collection[int] = (),
     ) -> list[str]:
-        """Returns new warnings about what the script has not wrapped. Call it after each step, before each batch, and
+        """Returns new warnings about the loops and the schedule. Call it after each step, and
         ``at_end`` of the script. ``num_loaders``: number of wrapped loaders. ``reader_thread_id``: the thread that
         reads them. ``active_loaders``: the loaders that the script is iterating over. ``is_stopped``: a stop rule or
         Ctrl-C has ended training."""
         has_reader_thread = reader_thread_id not in (None, threading.get_ident())
         warnings = [_READER_THREAD_WARNING] * has_reader_thread
-        if (
-            at_end
-            or self.is_check_due
-            or (progress.num_worker_steps if dist_optimizers else progress.num_batches_read) == _FIRST_CHECK_STEP
-        ):
-            of_optimizers = [*self._remote_warnings, *self.unwrapped_optimizer_warnings(dist_optimizers)]
-            warnings = [] if self._has_warned_of_optimizer else of_optimizers
-            self._has_warned_of_optimizer |= bool(of_optimizers)
-            warnings += self._unwrapped_loader_warnings(num_loaders, progress)
         if not is_stopped:
             warnings += self._overlong_lr_schedule_warnings(dist_optimizers, progress, at_end=at_end)
         if progress.num_worker_steps > self._steps_at_last_shard_loop_check and not (has_reader_thread or at_end):
             warnings += self._shard_only_loop_warnings(progress, active_loaders)
         is_not_summed = self._is_evaluation_unsummed(num_loaders, progress, at_end=at_end)
-        if is_not_summed and not (
-            has_reader_thread
-            or self._remote_warnings
-            or self.unwrapped_optimizer_warnings(dist_optimizers)
-            or self._has_unwrapped_optimizer
-        ):
+        if is_not_summed and not has_reader_thread:
             warnings.append(_UNSUMMED_EVAL_WARNING)
         if not warnings:
             return []
@@ -172,10 +115,8 @@ class UnwrappedCheck:
         self._issued_warnings.update(new_warnings)
         return new_warnings
 
-    @property
-    def is_check_due(self) -> bool:
-        """True if another optimizer, perhaps unwrapped, has taken enough steps that the check should run again."""
-        return self._unwrapped_optimizer_finder is not None and self._unwrapped_optimizer_finder.has_new_candidate
+    def unwrapped_optimizer_warnings(self, dist_optimizers: Sequence[Any]) -> list[str]:
+        return []
 
     def _shard_only_loop_warnings(self, progress: WorkerProgress, active_loaders: Collection[int]) -> list[str]:
         """Returns a warning if, before this step, the script has looped over its shard of the training data without
@@ -256,66 +197,6 @@ class UnwrappedCheck:
         what = self.lr_schedule_check.describe_overlong_schedule(epochs=epochs, has_ended=at_end)
         self._has_overlong_lr_schedule = bool(what)
         return what and _overlong_lr_schedule_warning(what, cause)
-
-    def unwrapped_optimizer_warnings(self, dist_optimizers: Sequence[Any]) -> list[str]:
-        """Returns warnings about models whose parameters were trained without a wrapped optimizer."""
-        warnings = []
-        wrapped_ids = {id(p) for dist_optimizer in dist_optimizers for p in dist_optimizer.parameters} | set(
-            map(id, self.formerly_wrapped_params)
-        )
-        in_models = {id(p) for model, _ in self._models_with_param_hashes for p in model.parameters()}
-        # A wrapped tensor outside the models may hold master weights, which the script copies to a narrower dtype.
-        masters = {
-            (p.numel(), p.itemsize) for each in dist_optimizers for p in each.parameters if id(p) not in in_models
-        }
-        for model, fingerprints in self._models_with_param_hashes:
-            changed_names = [
-                name
-                for (name, p), fingerprint in zip(_local_parameters(model), fingerprints, strict=False)
-                # A changed parameter without a gradient may have been assigned, not trained, so skip it. Exception: if
-                # no optimizer is wrapped, the script may have trained it and then cleared the gradient.
-                if p.requires_grad and not (p.grad is None and dist_optimizers)
-                if not any(numel >= p.numel() and itemsize > p.itemsize for numel, itemsize in masters)
-                if id(p) not in wrapped_ids and params_fingerprint([p]) != fingerprint
-            ]
-            if changed_names:
-                more = (
-                    f" and {len(changed_names) - 1} more parameter{'s' * (len(changed_names) > 2)}"
-                    if len(changed_names) > 1
-                    else ""
-                )
-                warnings.append(_unwrapped_optimizer_warning(f"{changed_names[0]}{more}"))
-        if self._unwrapped_optimizer_finder is not None and not warnings:
-            names = self._unwrapped_optimizer_finder.find_unwrapped_class_names(
-                [dist_optimizer.optimizer for dist_optimizer in dist_optimizers]
-            )
-            warnings += [_unwrapped_optimizer_warning(f"what {name} steps") for name in names]
-        self._has_unwrapped_optimizer |= bool(warnings)
-        return warnings
-
-    def _unwrapped_loader_warnings(self, num_loaders: int, progress: WorkerProgress) -> list[str]:
-        if progress.num_worker_steps and num_loaders and not progress.num_batches_read:
-            return [
-                format_warning(
-                    "the script did not read the wrapped data loader, so each worker reads all of the data",
-                    fix="iterate over what run.wrap returns: loader = run.wrap(loader)",
-                )
-            ]
-        if (
-            progress.num_worker_steps
-            and not num_loaders
-            and not (self.has_script_read_rank or self._has_per_worker_data)
-        ):
-            return [
-                format_warning(
-                    "no data loader is wrapped, so the data is not divided: each worker trains on all that it reads",
-                    why="only a wrapped loader is divided; that is fine if each worker draws other batches at random",
-                    fix="loader = run.wrap(loader); without one: "
-                    "for rows in run.wrap(DataLoader(range(len(x)), batch_size=32, shuffle=True)); "
-                    "if each worker makes its own data, as in reinforcement learning: --data own",
-                )
-            ]
-        return []
 
 
 def _overlong_lr_schedule_warning(what: str, cause: str) -> str:

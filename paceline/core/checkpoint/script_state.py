@@ -38,7 +38,7 @@ from paceline.core.variables.moved_devices import (
     find_moved_devices,
     restore_moved_cuda_rngs,
 )
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, UsageError
 from paceline.protocol.applied_steps import RecentSteps
 
 # Key under which a worker's saved state stores the snapshot of the script's variables. The same key marks the loader
@@ -292,6 +292,12 @@ class ScriptState:
         self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]
     ) -> None:
         self.deferred_load_callback = None
+        if len(document["settings"]) > len(dist_optimizers):
+            raise UsageError(
+                f"the run has {len(document['settings'])} optimizers, and the restarted script {len(dist_optimizers)}",
+                why="a restarted script skips the batches that are done, and so an optimizer that begins among them",
+                fix="create a later optimizer between two epochs, just before the loop in which it trains",
+            )
         if self.setup_checker is not None:
             # Record the state before the restore again, to cover optimizers that were wrapped after ``load_state``.
             self.setup_checker.record_state_before_restore()

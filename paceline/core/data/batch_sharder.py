@@ -19,7 +19,7 @@ from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import rounded_fingerprint_of_batch
 from paceline.core.data.indexed_batches import CountedBatch, StepBatchReader, StreamStepReader, iter_claimed_batches
-from paceline.core.data.length_uses import LengthCall
+from paceline.core.data.length_uses import LengthCall, LengthUse
 from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, WorkerLoader, length_or_none
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
@@ -44,6 +44,7 @@ class BatchSharder(WorkerLoader):
         self.sample_counter = sample_counter
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.original_loader: Any = None
+        self.whole_length: int | None = None  # set while each worker evaluates on all batches
         self.length_calls = set[LengthCall]()  # where the script has called ``len()`` on the wrapped loader
         self.lengths_read: dict[LengthCall, int] = {}  # the latest result of each such call outside the loader's loop
         # Index of the latest loop over this loader that used ``--batches-per-step``.
@@ -125,6 +126,8 @@ class BatchSharder(WorkerLoader):
         """Answers the script's ``len(loader)``. A call that only finds the last batch gets the length of this worker's
         shard, also before training."""
         self.length_calls.add(call)
+        if self.whole_length is not None and LengthUse.STEP_COUNT not in call.uses:
+            return self.whole_length
         length = self.length_for_script()
         if self._is_before_training and self._data_shard.assign_mode != "round_robin" and call.needs_own_length:
             length = self.initial_shard_length()

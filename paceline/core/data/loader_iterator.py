@@ -211,6 +211,7 @@ class WorkerLoader(ABC):
     # Hook called before each loop over the loader. In a forked copy of the script, it returns batches to use instead of
     # the loader's; otherwise it returns None.
     loop_override_hook: Callable[[Any], Iterator[Any] | None] | None = None
+    after_loop_hook: Callable[[], None] | None = None  # called once, if the next loop runs to its end
     before_epoch: Callable[[], None] | None = None  # hook called before each loop that may compute gradients
     # Seeds the DataLoader's processes; if None, torch's global RNG does.
     worker_seed_generator: torch.Generator | None = None
@@ -304,6 +305,7 @@ class WorkerLoader(ABC):
         if self.loop_override_hook is not None and (batches := self.loop_override_hook(self)) is not None:
             yield from batches
             return
+        after_loop, self.after_loop_hook = self.after_loop_hook, None
         loader_id = self._loader_id
         epoch_tracker = self._epoch_tracker
         if self.make_second_reader is not None:
@@ -380,6 +382,8 @@ class WorkerLoader(ABC):
             prefetch_tracker.defer_epoch_end(loader_id, on_batch_started, partial(epoch_tracker.end_loop, loader_id))
         else:
             epoch_tracker.end_loop(loader_id)
+        if after_loop is not None:
+            after_loop()
 
     def _read_uncounted(self, skip: int) -> Iterator[CountedBatch]:
         """Reads batches without disturbing an open epoch: uses a second reader, which neither writes to the stream log

@@ -63,12 +63,6 @@ def read_whole_reason(loader: Any, source: ShardSource, job: Job) -> str:
 def by_shard_note(loader_id: int, source: ShardSource) -> tuple[str, str]:
     """Returns the kind and the text of the notice that says how the workers divide the shards."""
     scope, name = source.widest_stage
-    if source.has_own_iteration:
-        return "alarm", format_warning(
-            f"loader {loader_id} is read without the iteration that {type(source.dataset).__name__} defines",
-            why="the checkpoint has divided this stream by shard",
-            fix="start a new run if that class changes the samples",
-        )
     if scope and source.is_ungrouped:
         return "alarm", format_warning(
             f"loader {loader_id} runs {name} once for each shard, which may change its samples and their order",

@@ -20,7 +20,6 @@ from paceline.core.data.load_balancing import (
 from paceline.core.data.split_batches import even_slice_sizes
 from paceline.core.positions.data_position import loader_from_epoch_id, make_epoch_id
 from paceline.core.process.process_context import ProcessContext
-from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.loader_progress import LoaderTable
@@ -29,6 +28,10 @@ _IDLE_INTERVAL_S = 3.0  # while balancing is off, a remote worker spends a round
 _TWO_LOADERS_NOTICE = (
     "balance: the script now trains on two data loaders at once, so batches are equal again; the steps just before "
     "weighted samples unequally"
+)
+_BATCH_NORM_NOTE = (
+    "note: --balance keeps the batches equal, since batch norm would make the result depend on the workers' speeds; "
+    "GroupNorm and LayerNorm would not"
 )
 
 
@@ -127,8 +130,8 @@ class BatchSizeBalancer:
 
     @property
     def _is_on(self) -> bool:
-        is_requested = self._run_state.is_balance_requested[0] and not self._run_state.needs_equal_batches[0]
-        return bool(is_requested) or not self._is_automatic
+        is_requested = self._run_state.is_balance_requested[0] or not self._is_automatic
+        return bool(is_requested) and not self._run_state.needs_equal_batches[0]
 
     @property
     def _are_batches_divided(self) -> bool:
@@ -184,14 +187,9 @@ class BatchSizeBalancer:
     # --- messages to the user ---
 
     def request_equal_batches(self) -> None:
-        self._run_state.needs_equal_batches[0] = self._is_automatic and not self._are_batches_divided
-        self._notify_user(
-            format_warning(
-                "the model has batch norm, and --balance gives workers batches of unequal size",
-                why="each worker normalizes by its own batch, so the result then depends on the workers' speeds",
-                fix="use GroupNorm or LayerNorm, or train without --balance",
-            )
-        )
+        self._run_state.needs_equal_batches[0] = not self._are_batches_divided
+        if self._rank == 0 and not self._is_automatic:
+            self._channel.send(messages.UserNotice(_BATCH_NORM_NOTE, messages.NOTE_ONCE))
 
     def _announce_new_sizes(self, workers: Sequence[int], sizes: Sequence[int], size: int) -> None:
         costs = self._batch_size_table.worker_cost_models(workers) or []

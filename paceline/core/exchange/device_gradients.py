@@ -214,6 +214,12 @@ class DeviceGradients:
         if aliases_buckets:
             del self.buckets
 
+    def copy_average(self) -> dict[int, torch.Tensor]:
+        """Returns the average for a norm by parameter index. Returns nothing if it is this worker's own gradient."""
+        views = [] if self._is_only_contributor else self.buckets.grad_view_by_param
+        pairs = enumerate(zip(views, self._has_grad_mask, strict=False))
+        return {index: view.clone() for index, (view, has_gradient) in pairs if has_gradient}
+
     def norm_of_average(self, norm_type: float) -> float:
         self._is_averaged_for_norm = True
         values = (

@@ -34,6 +34,7 @@ class DistOptimizerBase:
     replica: ParameterReplica
     models: Sequence[nn.Module] = ()  # those with its parameters; their other tensors are offloaded with these
     has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
+    has_averaged_gradients = False  # True from when ``p.grad`` gets the average of all workers until the step
     scaling = NO_SCALING  # that of ``--scale-lr`` for the next step
     # A sketch of the next update that was made in advance, or on another host; None: ``take_sketch`` makes it.
     pending_sketch: bytes | None = None

@@ -363,6 +363,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
             memory.last_norm_response[worker] = max(memory.last_norm_response[worker], request_seq)
         self._norm_step_and_ranks = step, members
         self.grad_weights_at_last_norm = self.gradient_weight_by_rank(step, members)
+        if self.on_norm_gradients is not None:
+            self.on_norm_gradients(step, members)
         return self._gradient_averager.norm_of_average(norm_type)
 
     # --- versions of the parameters ---

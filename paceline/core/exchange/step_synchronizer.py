@@ -53,6 +53,8 @@ class StepSynchronizer(Synchronizer):
     # True if a newly joined worker may skip another optimizer's step to avoid a deadlock (see
     # ``_wait_avoiding_deadlock``).
     _may_skip_other_optimizers = True
+    # Called with the step and its workers while they compute a norm, so that none can change its gradient.
+    on_norm_gradients: Callable[[int, tuple[int, ...]], None] | None = None
 
     def __init__(
         self,
@@ -370,6 +372,8 @@ class StepSynchronizer(Synchronizer):
         self._worker_slot.write_aggregator_rank(step, None)
         self._pusher.request_norm(step, weight, request_seq)
         contributors = self._wait_avoiding_deadlock(lambda: self._poll_norm_requests(request_seq, step)).contributors
+        if self.on_norm_gradients is not None:
+            self.on_norm_gradients(step, contributors)
         self._write_partial_norm(request_seq, step, contributors, self._rank, norm_type)
         while isinstance(
             outcome := run_state.wait_until(

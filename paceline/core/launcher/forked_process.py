@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 import torch
 
-from paceline.core.advice.unwrapped_optimizers import warn_if_script_never_wraps
+from paceline.core.advice.never_wrapped_check import warn_if_script_never_wraps
 from paceline.core.data.repeatable_streams import seed_hugging_face_streams
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.mapped_parameters import mark_script_ended

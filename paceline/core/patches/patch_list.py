@@ -235,6 +235,18 @@ CLIPPING = Patch(
     when="in each worker, pipeline stage and party (a data owner's process)",
     why="gradients are clipped by the norm of their average over all workers",
 )
+AVERAGED_GRADIENTS = Patch(
+    "torch.nn.utils.clip_grad:clip_grad_value_",
+    "torch.nn:Parameter.grad",
+    "torch.autograd:backward",
+    when="in a script with run.wrap in sync mode (the last two only if it reads p.grad or clips by value)",
+    why="the script gets the average of all workers' gradients",
+)
+ADOPTED_OPTIMIZERS = Patch(
+    "torch.optim:Optimizer.__init__",
+    when="at the first run.wrap",
+    why="the worker also wraps later optimizers of a wrapped model",
+)
 OBSERVED_MODELS = Patch(
     *_in_each("torch.nn", "Module.zero_grad Module.load_state_dict"),
     when="when a model is passed to run.wrap",
@@ -262,7 +274,7 @@ SKIPPED_STEPS = Patch(
 )
 STEP_REFERENCES = Patch(
     "torch.optim:Optimizer.profile_hook_step",
-    when="when an optimizer is wrapped",
+    when="at the first run.wrap, and when an optimizer is wrapped",
     why="a reference to `optimizer.step` from before run.wrap still calls the wrapped step",
 )
 LISTED_SCHEDULERS = Patch(
@@ -295,16 +307,10 @@ EMBEDDING_STEPS = Patch(
 
 # --- warnings ---
 
-GRADIENT_READS_AFTER_STEP = Patch(
-    "torch.nn:Parameter.grad",
-    when="in worker 0, if a script with run.wrap has several workers; active from the first step until the worker has "
-    "warned",
-    why="the worker warns if the script reads p.grad after a step, because p.grad is not the averaged gradient",
-)
-UNWRAPPED_OPTIMIZERS = Patch(
+NEVER_WRAPPED = Patch(
     _STEP_POST_HOOK,
-    when="in each process that loads paceline's worker, as paceline.init() does",
-    why="the worker warns if the script steps an optimizer that is not wrapped",
+    when="in worker 0, if the script's source has no call of run.wrap",
+    why="the worker warns at the script's first step",
 )
 CARRIED_RNN_STATE = Patch(
     "torch.nn.modules.module:register_module_forward_hook",

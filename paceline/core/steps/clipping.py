@@ -129,6 +129,12 @@ def _clip_grads_with_norm_(
         group.worker.record_clip_coef(group.step_optimizer, clip_coef)
 
 
+def list_owning_optimizers(parameters: Sequence[torch.Tensor]) -> list[Any]:
+    """Returns the wrapped optimizers that are about to step with the gradients of these parameters."""
+    _share_new_parameters(parameters)
+    return [group.step_optimizer for group in _group_by_optimizer(set(map(id, parameters)))]
+
+
 def _as_list(tensors: Tensors) -> list[torch.Tensor]:
     return [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
 

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from paceline.core.advice.augmentation_check import AugmentationCheck
 from paceline.core.advice.check_events import Check, CheckList
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
-from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
 from paceline.core.advice.last_batch_check import LastBatchCheck
 from paceline.core.advice.local_weights_check import LocalWeightsCheck
 from paceline.core.advice.lost_optimizer_check import LostOptimizerCheck
@@ -30,8 +29,6 @@ def select_checks(runtime: WorkerRuntime, sharders: Mapping[int, BatchSharder], 
     ]
     if job.workers > 1:
         checks.append(DuplicateGradientCheck(runtime.dist_optimizers, runtime.report_gradient_fingerprint))
-        if runtime.rank == 0 and not job.is_ddp_script:  # an unchanged script gets averaged gradients if it reads them
-            checks.append(GradAfterStepCheck(runtime.dist_optimizers, runtime.show_notice))
         if job.data == "shared" and not restart_reason:  # a restart restores the data's order only within the loop
             checks.append(ManualShuffleCheck(runtime.report_row_order_hashes))
     if runtime.rank == 0 and not job.pace.sends_gradients:

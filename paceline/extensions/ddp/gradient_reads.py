@@ -7,15 +7,10 @@ source, and from the reads in the first step. A read that both checks have misse
 
 from __future__ import annotations
 
-import dis
-import inspect
-import linecache
-import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
-from itertools import pairwise
 from pathlib import Path
 from types import CodeType
 from typing import Any
@@ -23,8 +18,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paceline.core.interpreter.gradient_reads import find_reads_in_source, line_reads_gradient
 from paceline.core.patches import patch_list
-from paceline.core.process.user_traceback import is_paceline_file, list_user_globals
+from paceline.core.process.user_traceback import is_paceline_file
 from paceline.errors import format_warning
 from paceline.extensions.ddp.gradient_averages import GradientAverages
 from paceline.extensions.ddp.history import FIRST_STEP_CALL, SOURCE_CALL
@@ -34,9 +30,6 @@ from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
 # If averaging transfers at most this many bytes in total, the first step averages in backward as a precaution, since a
 # library may read ``p.grad``.
 _MAX_TRIAL_BYTES = 64 << 20
-_MENTION_PATTERN = re.compile(r"\.grad\b|clip_grad_value_")
-# Uses of ``.grad`` that give the same result as under torchrun, even without averaging.
-_HARMLESS_PATTERN = re.compile(r"\.grad\s+is\b|\.grad\s*=[^=]|\.grad(\.data)?\.(zero_|detach_)\(|.*get_total_norm.*")
 # These packages read gradients only to clip or scale them through torch, or to check their type.
 _CHECKED_PACKAGES = ("torch.", "transformers.trainer", "accelerate.")
 _original_grad: Any = Tensor.grad
@@ -81,7 +74,7 @@ class BackwardAverager:
             size_bytes = sum(parameter.nbytes for parameter in self._parameters)
             # Skip this when replaying a history of an earlier paceline version, which did not record these calls.
             if not self._log.has_steps_to_replay or self._log.find_remembered(SOURCE_CALL) is not None:
-                self._begin_if_read(SOURCE_CALL, min(find_reads_in_source(), default=""))
+                self._begin_if_read(SOURCE_CALL, min(map(str, find_reads_in_source()), default=""))
                 self._is_trial = not self.is_averaging
                 self.is_averaging |= size_bytes * self._num_ranks**2 <= _MAX_TRIAL_BYTES
         for output in outputs if self.is_averaging else ():
@@ -160,41 +153,4 @@ class BackwardAverager:
 def _is_read(code: CodeType, line: int, module: str | None) -> bool:
     if is_paceline_file(code.co_filename) or str(module).startswith(_CHECKED_PACKAGES):
         return code.co_qualname.startswith("clip_grad_value_")
-    return _line_reads_gradient(code.co_filename, line)
-
-
-def _line_reads_gradient(file: str, line: int) -> bool:
-    return "grad" in _HARMLESS_PATTERN.sub("", linecache.getline(file, line) or "grad")
-
-
-def find_reads_in_source() -> Iterator[str]:
-    """Yields the file and line of each read of ``.grad`` in the user's modules. Skips an optimizer's ``step``, which
-    gets averaged gradients anyway, and an autograd function's ``backward``, which never does."""
-    overrides = (*_find_overrides(torch.optim.Optimizer, "step"), *_find_overrides(torch.autograd.Function, "backward"))
-    skipped = {(code.co_filename, code.co_firstlineno, code.co_name) for code in overrides}
-    pending = list[CodeType]()
-    for file in {each["__file__"] for each in list_user_globals()}:
-        if _MENTION_PATTERN.search(source := "".join(linecache.getlines(file))):
-            with suppress(SyntaxError, ValueError):
-                pending.append(compile(source, file, "exec", dont_inherit=True))
-    while pending:
-        code = pending.pop()
-        if (code.co_filename, code.co_firstlineno, code.co_name) in skipped:
-            continue
-        pending += [each for each in code.co_consts if isinstance(each, CodeType)]
-        instructions = (each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG")
-        for previous, instruction in pairwise(instructions):
-            name = instruction.argval if instruction.opcode in dis.hasname else ""
-            is_gradient = name == "grad" and instruction.opname == "LOAD_ATTR"
-            if name == "clip_grad_value_" or (is_gradient and previous.argval not in ("autograd", "func")):
-                line = (instruction.positions or dis.Positions()).lineno or 0
-                if _line_reads_gradient(code.co_filename, line):
-                    yield f"{Path(code.co_filename).name}:{line}"
-
-
-def _find_overrides(base: type, method: str) -> Iterator[CodeType]:
-    subclasses: list[type] = base.__subclasses__()
-    for subclass in subclasses:
-        if inspect.isfunction(function := inspect.unwrap(getattr(subclass, method))):
-            yield function.__code__
-        yield from _find_overrides(subclass, method)
+    return line_reads_gradient(code.co_filename, line)

@@ -122,7 +122,9 @@ def compare_whole_to_halves(
     limit = max(tolerance, _NOISE_MARGIN_FACTOR * noise)
     difference = _norm(w - first_fraction * a - (1 - first_fraction) * b) / size
     if difference <= limit:
-        w, a, b = (_concatenate_projections(sketch.grads_at_step, names) for sketch in (full_batch, first, second))
+        # From the first norm on, the script has the average, or a norm of it.
+        own = (sketch.grads_at_step | sketch.grads_at_clip for sketch in (full_batch, first, second))
+        w, a, b = (_concatenate_projections(projections, names) for projections in own)
         changed = _norm(w - first_fraction * a - (1 - first_fraction) * b) / (max(map(_norm, (w, a, b))) or 1.0)
         return (
             WholeVsHalvesComparison("changes", changed)

@@ -329,7 +329,7 @@ finish(seen)
     assert "warning:" not in ended.err
 
 
-def test_wrapped_optimizer_that_repeats_closure_gets_warning(runner: Runner) -> None:
+def test_wrapped_optimizer_that_repeats_closure_is_refused(runner: Runner) -> None:
     script = """
 class Twice(torch.optim.SGD):
     def step(self, closure=None):
@@ -341,7 +341,9 @@ train_step()
 optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
 """
     ended = runner.run(SETUP + script, "--workers", "1")
-    assert (ended.code, ended.err.count("Twice calls its closure several times")) == (0, 1), ended.err
+    assert (ended.code, "Twice is not supported: it calls its closure several times" in ended.err) == (3, True), (
+        ended.err
+    )
 
 
 def test_wrapped_optimizer_with_untestable_closure_gets_warning(runner: Runner) -> None:

@@ -1,16 +1,21 @@
-"""Warns if a script adds up a value over its worker's batches, and divides the sum by the size of all data.
+"""Adds up a script's per-worker sum over all workers, if the script divides it by the size of all data.
 
-With two workers, ``total / len(loader.dataset)`` is half the mean loss. When the training loop starts, the check parses
-the source code that follows the loop. It traces the sums through assignments and ``return``, and evaluates simple
-divisors.
+With two workers, ``total / len(loader.dataset)`` would be half the mean loss. When a training loop first starts, this
+module parses the source code that follows the loop. It traces the sums through assignments and ``return``, and
+evaluates simple divisors.
 """
 
 from __future__ import annotations
 
 import ast
 import inspect
+import linecache
+import operator
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial, reduce
 from pathlib import Path
 from types import FrameType, FunctionType
 from typing import Any
@@ -18,9 +23,12 @@ from typing import Any
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.data.loader_wrapper import WrappedLoader
-from paceline.core.interpreter.stack_frames import frame_locals, is_user_code
+from paceline.core.interpreter.stack_frames import VariableScope, frame_locals, is_user_code
 from paceline.core.process.source_loops import RunningLoop, code_statements, contains_line, enclosing_user_loops
-from paceline.errors import format_warning
+from paceline.core.worker.worker import Worker
+from paceline.errors import ConfigError
+from paceline.protocol.batch_split import BatchSplit
+from paceline.run.sums_after_loop import assigned_names, statements_around_loop
 
 # Functions and methods whose result is still a sum over this worker's batches, if their argument is one.
 _SUM_PRESERVING_FUNCTIONS = (
@@ -38,44 +46,96 @@ _SUM_PRESERVING_FUNCTIONS = (
     "cat",
 )
 _COLLECTIVE_METHODS = frozenset(("sum", "gather"))
+# A script with one of these may correct its sums in a way that cannot be traced.
+_OWN_CORRECTION_PATTERN = re.compile(r"(run|init\(\))\.(num_workers|store)\b|all_reduce|all_gather")
+_SIZE_NAME_PATTERN = re.compile(r"len|shape|(?<!batch_)size|count|batches|samples|train|\bn\b", re.IGNORECASE)
 
 
-class PartialSumCheck:
-    """Checks the first training loop over each loader, and warns at most once."""
+@dataclass(frozen=True)
+class _Division:
+    dividend: str
+    divisor: str
+    size: float
+    call_site: str
 
-    def __init__(self, run: object, warn: Callable[[str], None]) -> None:
+
+class PartialSums:
+    """``gather``: ``run.gather``. All workers have the same source, so they add up the same variables."""
+
+    def __init__(self, run: object, worker: Worker, gather: Callable[[list[Any]], list[Any]]) -> None:
         self._run = run
-        self._warn = warn
-        self._checked_loader_ids: set[int] = set()
-        self._has_warned = False
+        self._worker = worker
+        self._gather = gather
+        self._divisions_by_loop: dict[tuple[ast.stmt, frozenset[int]], dict[str, _Division]] = {}
 
     def before_epoch(self, loader: BatchSharder) -> None:
-        if self._has_warned or id(loader) in self._checked_loader_ids:
-            return
+        """Has the sums added up when the loop ends. Raises ConfigError for a sum that cannot be replaced there."""
         loops = enclosing_user_loops()
-        if loops and loops[0].is_fetching_item():
-            self._checked_loader_ids.add(id(loader))
-            if text := partial_sum_warning(loops[0], _unsharded_sizes(loader), self._run):
-                self._has_warned = True
-                self._warn(text)
+        if not (loops and loops[0].is_fetching_item()):
+            return
+        loop = loops[0]
+        key = loop.statement, _unsharded_sizes(loader)
+        if key not in self._divisions_by_loop:
+            self._divisions_by_loop[key] = self._find_divisions(loop, loader)
+        if divisions := self._divisions_by_loop[key]:
+            loader.after_loop_hook = partial(self._add_up, loop.frame, loader, divisions)
+
+    def _find_divisions(self, loop: RunningLoop, loader: BatchSharder) -> dict[str, _Division]:
+        if _may_leave_early(loop.statement):  # then the sum lacks samples in one process too
+            return {}
+        tracker = _trace_sums(loop, _unsharded_sizes(loader), self._run)
+        divisions = {
+            name: division
+            for name, division in tracker.suspect_divisions.items()
+            if name not in tracker.reduced_accumulators
+        }
+        job = self._worker.job
+        before, _ = statements_around_loop(loop)
+        replaceable = {name for each in before for name in assigned_names(each)} - tracker.locally_divided_accumulators
+        for name, division in divisions.items():
+            # With ``--auto``, each worker may yet get a slice of every batch.
+            is_proven = division.size != length_or_none(loader.original_loader) or not job.chooses_batch_split
+            if name not in replaceable and is_proven and job.workers > 1:
+                raise _partial_sum_error(division)
+        return {name: division for name, division in divisions.items() if name in replaceable}
+
+    def _add_up(self, frame: FrameType, loader: BatchSharder, divisions: dict[str, _Division]) -> None:
+        has_all_batches = self._worker.batch_split is BatchSplit.DIVIDED
+        scope = VariableScope(frame.f_globals if frame.f_code.co_name == "<module>" else None, frame)
+        variables = scope.read_variables()
+        for name, division in divisions.items():
+            if name in variables and not (has_all_batches and division.size == length_or_none(loader.original_loader)):
+                scope.write_variable(name, reduce(operator.add, self._gather([variables[name]])))
 
 
-def _unsharded_sizes(loader: BatchSharder) -> set[int]:
-    """Returns the loader's unsharded number of samples, and also its number of batches if this worker gets fewer."""
+def _unsharded_sizes(loader: BatchSharder) -> frozenset[int]:
+    """Returns the loader's unsharded number of samples, and also its number of batches if a worker gets fewer."""
     full_loader = loader.original_loader
     sizes = {length_or_none(getattr(full_loader, name, None)) for name in ("dataset", "sampler")}
     if (num_batches := length_or_none(full_loader)) is not None:
-        sizes = (sizes | {num_batches}) - {loader.nominal_num_batches()}
-    return {size for size in sizes if size}
+        sizes = (sizes | {num_batches}) - {loader.initial_num_batches()}
+    return frozenset(size for size in sizes if size)
 
 
-def partial_sum_warning(loop: RunningLoop, unsharded_sizes: Collection[int], run: object) -> str:
-    """Returns a warning if the script divides a per-worker sum by the size of all data, else "". ``unsharded_sizes``:
-    the numbers of samples or batches of all workers together."""
+def _may_leave_early(loop: ast.stmt) -> bool:
+    """False for a ``break`` such as ``if args.dry_run``, which all workers take or none."""
+    assigned = {node.id for node in ast.walk(loop) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    return any(
+        isinstance(node, ast.If)
+        and any(isinstance(each, ast.Break | ast.Return) for each in (*node.body, *node.orelse))
+        and any(isinstance(each, ast.Name) and each.id in assigned for each in ast.walk(node.test))
+        for node in ast.walk(loop)
+    )
+
+
+def _trace_sums(loop: RunningLoop, unsharded_sizes: Collection[int], run: object) -> _SumTracker:
     tracker = _SumTracker(loop, unsharded_sizes, run)
     frame: FrameType | None = loop.frame
     line = loop.statement.end_lineno or 0
     while frame is not None and tracker.accumulator_by_variable:
+        if _OWN_CORRECTION_PATTERN.search("".join(linecache.getlines(frame.f_code.co_filename))):
+            tracker.suspect_divisions.clear()
+            break
         returned = tracker.trace_statements(
             frame, [statement for statement in code_statements(frame.f_code) if statement.lineno > line]
         )
@@ -83,16 +143,16 @@ def partial_sum_warning(loop: RunningLoop, unsharded_sizes: Collection[int], run
             line = tracker.continue_trace_in_caller(frame, returned)
         else:
             break
-    for origin, (name, divisor, call_site) in tracker.suspect_divisions.items():
-        if origin not in tracker.reduced_accumulators:
-            return format_warning(
-                f"{call_site} divides {name} by {divisor}, so the result is too small",
-                why=f"{name} is a sum over one worker's batches, but {divisor} counts those of all workers",
-                fix=f"after the loop, on every worker: {name} = run.sum({name})"
-                if name.isidentifier()
-                else f"after the loop, on every worker, pass {name} through run.sum",
-            )
-    return ""
+    return tracker
+
+
+def _partial_sum_error(division: _Division) -> ConfigError:
+    name = division.dividend
+    return ConfigError(
+        f"{division.call_site} divides {name} by {division.divisor}, so the result would be too small",
+        why=f"{name} is a sum over one worker's batches, but {division.divisor} counts those of all workers",
+        fix=f"after the loop, on every worker: {name} = paceline.init().sum({name})",
+    )
 
 
 class _SumTracker:
@@ -109,7 +169,8 @@ class _SumTracker:
         # Variable -> the accumulator that its value comes from.
         self.accumulator_by_variable = {name: name for name in names}
         self.reduced_accumulators: set[str] = set()  # accumulators that reach ``run.sum``
-        self.suspect_divisions: dict[str, tuple[str, str, str]] = {}  # accumulator -> dividend, divisor, file and line
+        self.suspect_divisions: dict[str, _Division] = {}  # by accumulator
+        self.locally_divided_accumulators: set[str] = set()  # those that are also divided by another variable
 
     def trace_statements(self, frame: FrameType, statements: Sequence[ast.stmt]) -> list[str | None]:
         """Follows the sums through a function's statements. For each returned value, returns the accumulator that it
@@ -166,11 +227,14 @@ class _SumTracker:
             case ast.BinOp(dividend, ast.Div(), divisor) | ast.AugAssign(dividend, ast.Div(), divisor):
                 name = self._partial_sum_variable(dividend)
                 size = _evaluate_expression(divisor, self._variable_values)
-                is_unsharded_size = type(size) in (int, float) and size in self._unsharded_sizes
-                if name and is_unsharded_size and "num_workers" not in ast.unparse(node):
-                    self.suspect_divisions.setdefault(
-                        self.accumulator_by_variable[name], (name, ast.unparse(divisor), f"{file}:{node.lineno}")
-                    )
+                if not name:
+                    return
+                accumulator = self.accumulator_by_variable[name]
+                if type(size) in (int, float) and size in self._unsharded_sizes and _names_a_size(divisor, size):
+                    division = _Division(name, ast.unparse(divisor), size, f"{file}:{node.lineno}")
+                    self.suspect_divisions.setdefault(accumulator, division)
+                elif not isinstance(divisor, ast.Constant) and not any(map(_is_division, ast.walk(dividend))):
+                    self.locally_divided_accumulators.add(accumulator)
 
     def _source_accumulator(self, node: ast.expr) -> str | None:
         return self.accumulator_by_variable.get(self._partial_sum_variable(node) or "")
@@ -214,6 +278,15 @@ class _SumTracker:
             uses_run = "run" in (*code.co_names, *code.co_varnames, *code.co_freevars)
             return uses_run and not _COLLECTIVE_METHODS.isdisjoint(code.co_names)
         return False
+
+
+def _names_a_size(divisor: ast.expr, size: float) -> bool:
+    """False if the divisor may equal the data's size by chance, as ``epochs`` and the 100 of a percentage may."""
+    return (size > 100 and size != 1000) or _SIZE_NAME_PATTERN.search(ast.unparse(divisor)) is not None
+
+
+def _is_division(node: ast.AST) -> bool:
+    return isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div)
 
 
 def _accumulator_name(node: ast.AST) -> str | None:
