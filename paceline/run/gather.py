@@ -1,13 +1,13 @@
 """``run.gather`` and ``run.broadcast``: send values of any size and shape to all workers.
 
 Each call makes two integer all-reduces. The first exchanges each worker's size and checksum; the second sums a buffer
-in which each worker fills only its own range. So both calls survive lost workers as ``run.sum`` does, and a restarted
-script gets the earlier results again.
+in which each worker fills only its own range. If a worker dies in between, all workers repeat both. So the calls
+survive lost workers as ``run.sum`` does, and a restarted script gets the earlier results again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate, chain
 from typing import Any
 from zlib import crc32
@@ -19,7 +19,7 @@ import torch
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.packing import TensorsByKey, pack
 from paceline.core.params.serialization import deserialize, serialize
-from paceline.errors import ConfigError, UsageError, format_warning
+from paceline.errors import ConfigError, UsageError
 from paceline.paces import MAX_WORKERS
 from paceline.run.sum_and_mean import AllReduceFn
 
@@ -32,10 +32,9 @@ class ObjectCollectives:
     """Implements ``run.gather`` and ``run.broadcast``. ``all_reduce`` is None if the script runs alone. Values are
     serialized even then, so that the results have the same types as in a distributed run."""
 
-    def __init__(self, rank: int, all_reduce: AllReduceFn | None, warn: Callable[[str], None]) -> None:
+    def __init__(self, rank: int, all_reduce: AllReduceFn | None) -> None:
         self._rank = rank
         self._all_reduce = all_reduce
-        self._warn = warn
 
     def gather(self, values: Sequence[Any]) -> Any:
         by_worker = self._all_gather_values("run.gather", values, max_senders=MAX_WORKERS)
@@ -51,12 +50,14 @@ class ObjectCollectives:
     def _all_gather_values(self, call_name: str, values: Sequence[Any], *, max_senders: int) -> list[list[Any]]:
         """Returns the ``values`` of the first ``max_senders`` workers that take part, in the order of ranks."""
         payload, device = _serialize_arguments(call_name, values)
-        payloads = self._all_gather_bytes(call_name, payload, max_senders) if self._all_reduce is not None else []
+        payloads: list[bytes] | None = None if self._all_reduce is not None else []
+        while payloads is None:
+            payloads = self._all_gather_bytes(call_name, payload, max_senders)
         return [deserialize(data, device) for data in payloads or [payload]]
 
-    def _all_gather_bytes(self, call_name: str, payload: bytes, max_senders: int) -> list[bytes]:
+    def _all_gather_bytes(self, call_name: str, payload: bytes, max_senders: int) -> list[bytes] | None:
         """Returns the payloads of the first ``max_senders`` workers. Returns [] if the script replays a loop, and no
-        result is stored for this call."""
+        result is stored for this call. Returns None on all workers if a sender died between the two all-reduces."""
         local_headers = np.zeros(MAX_WORKERS + 1, np.int64)
         local_header = min(len(payload), MAX_TOTAL_BYTES + 1) << 32 | crc32(payload)
         local_headers[[self._rank, -1]] = local_header, 1
@@ -83,12 +84,9 @@ class ObjectCollectives:
         payloads = []
         for rank, offset, size in zip(senders, offsets, sizes, strict=True):
             received = data[offset : offset + size]
-            if crc32(received) == headers[rank] & 0xFFFFFFFF:
-                payloads.append(received)
-            else:
-                self._warn(
-                    format_warning(f"{call_name} lacks the values of worker {rank}, which was lost during the call")
-                )
+            if crc32(received) != headers[rank] & 0xFFFFFFFF:
+                return None
+            payloads.append(received)
         return payloads
 
     def _all_reduce_int64_array(self, words: npt.NDArray[np.int64], call_name: str) -> npt.NDArray[np.int64]:

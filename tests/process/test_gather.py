@@ -25,6 +25,11 @@ def may_die(here):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def die_between_all_reduces(frame, event, _):
+    if event == "call" and " bytes" in str(frame.f_locals.get("call_name")):
+        may_die("gathering")
+
+
 run = paceline.init()
 first_pid = run.broadcast(os.getpid())
 weight = torch.nn.Parameter(torch.zeros(()))
@@ -42,7 +47,9 @@ for epoch in range(5):
         for batch in valid:
             seen += (batch + epoch).tolist()
             may_die("evaluating")
+    sys.setprofile(die_between_all_reduces if where == "gathering" else None)
     seen = run.gather(seen)
+    sys.setprofile(None)
     may_die("deciding")
     history.append((sorted(seen), run.broadcast(epoch if run.is_main else None)))
 print(first_pid, history, flush=True)
@@ -59,12 +66,21 @@ def assert_same_results(ended: CommandResult) -> None:
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("victim", ["0", "1"])
-@pytest.mark.parametrize("where", ["training", "evaluating", "deciding"])
+@pytest.mark.parametrize("where", ["training", "evaluating", "gathering", "deciding"])
 def test_replaced_worker_gets_same_results(victim: str, where: str, runner: Runner) -> None:
     runner.write("standing.py", "def stand(step): pass")
     ended = runner.run(SCRIPT, args=[victim, where, "0"])
     assert_same_results(ended)
     assert (ended.cwd / "died").exists()
+
+
+@pytest.mark.long
+def test_gather_is_repeated_without_a_worker_lost_during_it(runner: Runner) -> None:
+    runner.write("standing.py", "def stand(step): pass")
+    ended = runner.run(SCRIPT, "--workers", "2", "--restarts", "0", "--min-workers", "1", args=["1", "gathering", "0"])
+    assert ended.code == 0, ended.err
+    assert "run.gather lack what the lost worker 1 had collected" in ended.out + ended.err
+    assert ended.log(0).splitlines()[-1].endswith(str(HISTORY[3:])[1:])
 
 
 @pytest.mark.long
