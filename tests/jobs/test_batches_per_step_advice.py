@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import itertools
 import re
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn, optim
-from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 
 from paceline.config import Job
@@ -86,6 +86,34 @@ class SumsBeforeStep(Script):
         self.run.sum(1)
 
 
+class BreaksWithinStep(Script):
+    def train_epoch(self) -> None:
+        for count, (x, y) in enumerate(self.loader):
+            self.train_on(x, y)
+            if count == BATCHES_PER_STEP:
+                break
+
+
+class BreaksWithinLastEpoch(BreaksWithinStep):
+    epochs = 1
+
+
+class SetsRateByCount(Script):
+    def after_step(self) -> None:
+        self.optimizer.param_groups[0]["lr"] *= 0.9
+
+
+class Overflows(Script):
+    def prepare(self) -> None:
+        self.scaler = torch.GradScaler("cpu", init_scale=2.0**127)
+
+    def train_on(self, x: Tensor, y: Tensor) -> None:
+        self.optimizer.zero_grad()
+        self.scaler.scale(self.loss(x, y)).backward()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+
+
 @pytest.mark.parametrize(
     ("script", "refusal"),
     [
@@ -98,6 +126,10 @@ class SumsBeforeStep(Script):
         (ClipsOneLayer, determinism_errors.partial_clipping_error()),
         (ScalesAfterClipping, determinism_errors.grad_changed_after_norm_error()),
         (SumsBeforeStep, determinism_errors.run_sum_before_step_error()),
+        (BreaksWithinStep, determinism_errors.break_mid_step_error()),
+        (BreaksWithinLastEpoch, determinism_errors.break_mid_step_error()),
+        (SetsRateByCount, determinism_errors.hyperparams_differ_error(1)),
+        (Overflows, determinism_errors.grad_scaler_skip_error()),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -145,109 +177,41 @@ def test_audit_alone_gives_each_worker_one_batch_and_one_thread() -> None:
     assert (job.batches_per_step, job.threads) == (3, 1)
 
 
-# --- what is told ---
-
-
-class SumsAfterEachBatch(Script):
-    def after_step(self) -> None:
-        self.run.sum(1)
-
-
-class BreaksWithinStep(Script):
-    def train_epoch(self) -> None:
-        for count, (x, y) in enumerate(self.loader):
-            self.train_on(x, y)
-            if count == BATCHES_PER_STEP:
-                break
-
-
-class SetsRateByCount(Script):
-    def after_step(self) -> None:
-        self.optimizer.param_groups[0]["lr"] *= 0.9
-
-
-class MakesScheduleLater(Script):
-    def after_epoch(self) -> None:
-        self.schedule = StepLR(self.optimizer, len(self.loader))
-
-
-class EditsParameters(Script):
-    def after_step(self) -> None:
-        with torch.no_grad():
-            self.model[0].weight.clamp_(-0.1, 0.1)
-
-
-class Overflows(Script):
-    def prepare(self) -> None:
-        self.scaler = torch.GradScaler("cpu", init_scale=2.0**127)
-
-    def train_on(self, x: Tensor, y: Tensor) -> None:
-        self.optimizer.zero_grad()
-        self.scaler.scale(self.loss(x, y)).backward()
-        self.scaler.step(self.optimizer)
-        self.scaler.update()
-
-
-@pytest.mark.parametrize(
-    ("script", "options", "warning"),
-    [
-        (Script, {}, determinism_errors.several_batches_per_step_note()),
-        (Script, {"patience": 9}, determinism_errors.loss_stop_rule_warning()),
-        (SumsAfterEachBatch, {}, determinism_errors.run_sum_mid_step_warning()),
-        (BreaksWithinStep, {}, determinism_errors.break_mid_step_warning()),
-        pytest.param(
-            SetsRateByCount, {}, determinism_errors.hyperparams_differ_warning(1), marks=pytest.mark.replicas_may_differ
-        ),
-        (MakesScheduleLater, {}, determinism_errors.late_scheduler_warning()),
-        (EditsParameters, {}, determinism_errors.parameter_edit_warning()),
-        (Overflows, {}, determinism_errors.grad_scaler_skip_warning()),
-    ],
-    ids=lambda value: getattr(value, "__name__", ""),
-)
-@pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.long), 2])
-def test_script_possibly_dependent_on_worker_count_warns(
-    script: type[Script], options: dict[str, Any], warning: str, workers: int
-) -> None:
-    with capture_notices() as warnings:
-        run_job(lambda run: script(run).train(), workers=workers, batches_per_step=BATCHES_PER_STEP, **options)
-    assert 1 <= warnings.count(warning) <= workers, warnings
-
-
-def test_loop_without_steps_warns_if_batch_is_read_twice() -> None:
-    with capture_notices() as warnings:
-        counts = run_job(
+def test_loop_without_steps_is_rejected_if_batch_is_read_twice() -> None:
+    with pytest.raises(ConfigError, match=determinism_errors.repeated_eval_batch_error().what):
+        run_job(
             lambda run: run.sum(sum(1 for _ in Script(run).loader)),
             workers=BATCHES_PER_STEP + 1,
             batches_per_step=BATCHES_PER_STEP,
         )
-    assert (counts[0], warnings.count(determinism_errors.uneven_eval_batches_warning())) == (len(BATCHES) + 1, 1)
 
 
 @pytest.mark.parametrize("is_own_batch", [True, False])
-def test_buffers_diverging_outside_steps_warn(is_own_batch: bool) -> None:
+def test_buffers_diverging_outside_steps_are_rejected(is_own_batch: bool) -> None:
     class TriesModel(Script):
         original = with_seeded_weights(nn.BatchNorm1d(3))
 
         def prepare(self) -> None:
             self.model((next(iter(self.loader)) if is_own_batch else BATCHES[0])[0])
 
-    with capture_notices() as warnings:
+    refusal = determinism_errors.buffers_differ_error(1)
+    with pytest.raises(ConfigError, match=refusal.what) if is_own_batch else nullcontext():
         train_on_workers(TriesModel, 2)
-    assert (determinism_errors.buffers_differ_warning(1) in warnings) == is_own_batch
 
 
-@pytest.mark.slow
-def test_host_with_different_rounding_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_runtime, "arithmetic_fingerprint", lambda: "an abacus")
-    with capture_notices() as warnings:
-        train_on_workers(Script, 2, elsewhere=True)
-    assert any("worker 1 computes other batches" in text and "an abacus" in text for text in warnings)
+# --- what is told ---
 
 
-def test_host_with_different_rounding_cannot_be_audited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_with_several_batches_of_a_step_is_noted_once() -> None:
+    with capture_notices() as notices:
+        train_on_workers(Script, 2)
+    assert notices.count(determinism_errors.several_batches_per_step_note()) == 1
+
+
+def test_host_with_different_rounding_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_runtime, "arithmetic_fingerprint", lambda: "an abacus")
     with pytest.raises(ConfigError, match="its machine rounds differently"):
-        train_on_workers(Script, 2, elsewhere=True, audit=0.1)
+        train_on_workers(Script, 2, elsewhere=True)
 
 
 def test_endless_sampler_is_rejected() -> None:

@@ -55,11 +55,7 @@ class BatchGradients:
         self._cached_hyperparameter_hash = b"", 0  # the last hyper-parameters, encoded, and their hash
         # True if the last batch was recomputed only to check another worker's gradient.
         self.was_audit_recompute = False
-        self._shown_warnings: set[str] = set()
-        if (self._job.until_loss is not None or self._job.patience) and not (
-            self._rank or self._run_state.num_deaths[0]
-        ):
-            self._warn(determinism_errors.loss_stop_rule_warning())
+        self._has_warned_of_dispute = False
 
     @property
     def _batch_claims(self) -> BatchClaims:
@@ -120,7 +116,7 @@ class BatchGradients:
         with self._lock:
             members = self._participating_ranks()
             if self.buffer_averagers and not self._is_after_step:
-                self._warn_if_buffers_differ(members)
+                self._raise_if_buffers_differ(members)
             for buffers in self.buffer_averagers:
                 buffers.publish_buffers(self._step_number - 1, 1.0, self.batches_per_step)
             claim = self._record_claim(
@@ -129,9 +125,9 @@ class BatchGradients:
         self._run_state.notify(self._rank)
         return claim
 
-    def _warn_if_buffers_differ(self, members: Sequence[int]) -> None:
-        """Warns if another worker has begun this step with different model buffers. Ignores restarted workers, which
-        reach the step before they publish their buffers.
+    def _raise_if_buffers_differ(self, members: Sequence[int]) -> None:
+        """Raises ConfigError if another worker has begun this step with different model buffers. Ignores restarted
+        workers, which reach the step before they publish their buffers.
         """
         peers = [
             w
@@ -143,7 +139,7 @@ class BatchGradients:
             buffers.buffers_match_published(self._step_number - 1, self.batches_per_step)
             for buffers in self.buffer_averagers
         ):
-            self.warn_once("buffers", determinism_errors.buffers_differ_warning(self._step_number))
+            raise determinism_errors.buffers_differ_error(self._step_number)
 
     def _record_claim(self, next_batch: int | Waiting | None, members: Sequence[int]) -> BatchClaim:
         self._claimed_batch_index = next_batch if isinstance(next_batch, int) else None
@@ -253,14 +249,12 @@ class BatchGradients:
         slots = self._dist_optimizers[0].memory.batch_slots
         if step.audited_batch is not None and audit.is_disputed(votes := claims.audit_votes(step)):
             slots[step.audited_batch].write_weight(step_number, SKIP_GRADIENT_WEIGHT)
-            self.warn_once(
-                "disputed",
-                determinism_errors.disputed_audit_warning(
-                    sorted({vote.worker for vote in votes}), step.audited_batch, step_number
-                ),
-            )
+            if not self._has_warned_of_dispute:
+                self._has_warned_of_dispute = True
+                workers = sorted({vote.worker for vote in votes})
+                self._warn(determinism_errors.disputed_audit_warning(workers, step.audited_batch, step_number))
         if not claims.have_same_hyperparameters(step):
-            self.warn_once("settings", determinism_errors.hyperparams_differ_warning(step_number))
+            raise determinism_errors.hyperparams_differ_error(step_number)
         counted = [batch for batch in range(step.num_batches) if slots[batch].averaging_weight(step_number) > 0]
         # If no batch's gradient is used, the buffers keep their values from before the step.
         self._load_model_buffers(step_number - 1)
@@ -271,8 +265,6 @@ class BatchGradients:
 
     def global_samples_after_step(self) -> float:
         """Returns the number of samples in all batches of the step. Called after the optimizer step."""
-        if self._dist_optimizers[0].replica.worker_slot.has_manual_param_edits(self._step_number) and self._rank == 0:
-            self.warn_once("edits", determinism_errors.parameter_edit_warning())
         return self._global_samples
 
     # --- buffers ---
@@ -288,11 +280,6 @@ class BatchGradients:
             buffers.average(step_number, [self.batches_per_step])
 
     # --- messages ---
-
-    def warn_once(self, kind: str, text: str) -> None:
-        if kind not in self._shown_warnings:
-            self._shown_warnings.add(kind)
-            self._warn(text)
 
     def _warn(self, text: str) -> None:
         self._context.channel.send(messages.UserNotice(text))

@@ -317,7 +317,7 @@ class ScriptStateRestorer:
         state = peer_state or self._read_checkpoint()
         load = partial(self.transfer.load_state, state) if state and self._is_at_position_of(state) else None
         if not self._components.schedule_restorer.advance_to_run_step(position, load):
-            gradients.warn_once("schedule", determinism_errors.lr_schedule_lost_warning())
+            raise determinism_errors.lr_schedule_lost_error()
         gradients.load_latest_buffers()
         self.has_stale_script_state = False
         self._may_have_state_requests = True

@@ -61,7 +61,63 @@ def run_sum_before_step_error() -> ConfigError:
     )
 
 
-# --- warnings and notes ---
+def break_mid_step_error() -> ConfigError:
+    return ConfigError(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: the script has left its loop within a step",
+        why="with --batches-per-step, each worker counts its own batches, and fewer workers get more of them",
+        fix="if run.stepped and run.step >= 500: break",
+    )
+
+
+def hyperparams_differ_error(step: int) -> ConfigError:
+    return ConfigError(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: the batches of step {step} had different learning rates or other settings",
+        why="with --batches-per-step, each worker gets other batches, and the script sets these values by its own",
+        fix=f"compute them from run.step, or set them only after a step: {_IF_STEPPED_FIX_TEXT}",
+    )
+
+
+def repeated_eval_batch_error() -> ConfigError:
+    return ConfigError(
+        "two workers have read the same batch in a loop that does not train",
+        why="with --batches-per-step, a loop that begins like training gives a batch even to a worker that has none",
+        fix="with torch.no_grad(): for batch in loader: ...",
+    )
+
+
+def buffers_differ_error(step: int) -> ConfigError:
+    return ConfigError(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: they have different buffers, such as batch norm's statistics, before step {step}",
+        why="the script has run the model in training mode on batches that it does not train on",
+        fix="call model.eval() before it runs the model on them, and model.train() afterwards",
+    )
+
+
+def grad_scaler_skip_error() -> ConfigError:
+    return ConfigError(
+        f"{_DEPENDS_ON_WORKERS_TEXT}: a GradScaler has skipped a batch",
+        why="each worker has its own scale, so --batches-per-step would skip other batches with other workers",
+        fix="torch.autocast(device_type, dtype=torch.bfloat16), which needs no GradScaler",
+    )
+
+
+def lr_schedule_lost_error() -> ConfigError:
+    return ConfigError(
+        "all workers were lost right after their first step, so the result could differ from an undisturbed run's",
+        why="nothing tells yet whether the script steps its learning-rate schedule after each batch",
+        fix="start the run again, or continue from its checkpoint if it has one: paceline resume",
+    )
+
+
+def different_cpu_error(worker: int, worker_platform: str, first_platform: str) -> ConfigError:
+    return ConfigError(
+        f"worker {worker} would compute other bits than the first machine: its machine rounds differently",
+        why=f"it has {worker_platform}; the first machine has {first_platform}",
+        fix="use machines of one kind, with the same version of PyTorch; or drop --batches-per-step and --audit",
+    )
+
+
+# --- notes ---
 
 
 def several_batches_per_step_note() -> str:
@@ -71,104 +127,7 @@ def several_batches_per_step_note() -> str:
     )
 
 
-def run_sum_mid_step_warning() -> str:
-    return format_warning(
-        f"{_DEPENDS_ON_WORKERS_TEXT} if the script decides by this run.sum or run.mean",
-        why="after a batch that does not complete a step, it returns only this worker's values",
-        fix=_IF_STEPPED_FIX_TEXT,
-    )
-
-
-def break_mid_step_warning() -> str:
-    return format_warning(
-        f"{_DEPENDS_ON_WORKERS_TEXT}: the script has left its loop within a step",
-        why="it counts its own batches, and fewer workers get more of them",
-        fix="if run.stepped and run.step >= 500: break",
-    )
-
-
-def hyperparams_differ_warning(step: int) -> str:
-    return format_warning(
-        f"{_DEPENDS_ON_WORKERS_TEXT}: the batches of step {step} had different learning rates or other settings",
-        why="the script sets them by its own count of batches, or by values of its own",
-        fix=f"compute them from run.step, or set them only after a step: {_IF_STEPPED_FIX_TEXT}",
-    )
-
-
-def late_scheduler_warning() -> str:
-    return format_warning(
-        f"{_DEPENDS_ON_WORKERS_TEXT} if the script's new learning-rate schedule has its length from len(loader)",
-        why="after an epoch, len(loader) is the number of batches that this worker has got",
-        fix="before the first epoch: steps_per_epoch = len(loader)",
-    )
-
-
-def parameter_edit_warning() -> str:
-    return format_warning(
-        "the result may depend on the workers: the script changes parameters outside optimizer.step()",
-        why="a worker that joins computes its first batch without the last change, and a change after every batch is "
-        "made more often by fewer workers",
-        fix="make the change in the step() of your own optimizer class",
-    )
-
-
-def uneven_eval_batches_warning() -> str:
-    return format_warning(
-        "workers may read some batches twice, or not at all, in a loop that does not train",
-        why="the loop has begun like a training epoch, while a worker had ended or had no batch in the first step",
-        fix="with torch.no_grad(): for batch in loader: ...",
-    )
-
-
-def buffers_differ_warning(step: int) -> str:
-    return format_warning(
-        f"{_DEPENDS_ON_WORKERS_TEXT}: they have different buffers, such as batch norm's statistics, before step {step}",
-        why="the script has run the model in training mode on batches that it does not train on",
-        fix="call model.eval() before it runs the model on them, and model.train() afterwards",
-    )
-
-
-def grad_scaler_skip_warning() -> str:
-    return format_warning(
-        f"{_DEPENDS_ON_WORKERS_TEXT}: a GradScaler has skipped a batch",
-        why="each worker has its own scale",
-        fix="torch.autocast(device_type, dtype=torch.bfloat16), which needs no GradScaler",
-    )
-
-
-def loss_stop_rule_warning() -> str:
-    return format_warning(
-        "with another number of workers, --until-loss and --patience may stop at another step",
-        why="the loss that a worker logs after a step counts with the next one",
-        fix="for the same result with any workers: --steps or --epochs",
-    )
-
-
-def lr_schedule_lost_warning() -> str:
-    return format_warning(
-        "the result may differ from that of an undisturbed run: all workers were lost at the same time",
-        why="nothing tells how far the script had stepped its learning-rate schedule, if it steps one after each batch",
-        fix="--restarts 0: a crash then ends the run, and paceline resume continues from a checkpoint",
-    )
-
-
-def different_cpu_warning(worker: int, worker_platform: str, first_platform: str) -> str:
-    return format_warning(
-        f"the result has other last bits whenever worker {worker} computes other batches",
-        why=f"its machine has {worker_platform}; the first machine has {first_platform}",
-        fix="use machines of one kind, with the same version of PyTorch",
-    )
-
-
 # --- messages of ``--audit``, which has several workers compute a gradient and compares the results ---
-
-
-def cannot_audit_error(worker: int, worker_platform: str, first_platform: str) -> ConfigError:
-    return ConfigError(
-        f"--audit cannot compare the gradients of worker {worker}: its machine rounds differently",
-        why=f"it has {worker_platform}; the first machine has {first_platform}",
-        fix="use machines of one kind, with the same version of PyTorch; or train without --audit",
-    )
 
 
 def faulty_worker_warning(worker: int, batch: int, step: int, *, is_last: bool) -> str:

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from weakref import WeakSet
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.data.indexed_batches import NotTrainingError
 from paceline.core.data.seeds import seed_stream
@@ -48,25 +46,19 @@ class StepBatchClaims:
         # Number of ``optimizer.step()`` calls before the current iteration over the loader.
         self._step_calls_before_epoch = 0
         self._num_epochs = 0  # number of training epochs so far, including those replayed after a restart
-        self._shown_notices: set[str] = set()
-        # True once any ``optimizer.step()`` has only stored a gradient, without updating.
-        self._has_deferred_step = False
-        # All learning-rate schedulers found so far, at the start of any epoch.
-        self._schedulers = WeakSet[LRScheduler]()
+        self._has_shown_note = False
         self._exited_mid_step = False  # True if the script has left its batch loop before a step had all its batches
 
     # --- the loader ---
 
     def start_epoch(self) -> None:
         self._step_calls_before_epoch = self._num_optimizer_step_calls
-        self.warn_if_exited_mid_step()
+        self.raise_if_exited_mid_step()
         runtime = self._runtime
-        if runtime.rank == runtime.step_number == 0 and (runtime.job.batches_per_step or 0) > runtime.num_workers:
-            self._notify_once(determinism_errors.several_batches_per_step_note(), "note")
-        schedulers = runtime.script_state.schedulers.find(runtime.dist_optimizers)
-        if self._has_deferred_step and not self._schedulers.issuperset(schedulers):
-            self._notify_once(determinism_errors.late_scheduler_warning())
-        self._schedulers.update(schedulers)
+        is_first = runtime.rank == runtime.step_number == 0 and not self._has_shown_note
+        if is_first and (runtime.job.batches_per_step or 0) > runtime.num_workers:
+            self._has_shown_note = True
+            runtime.show_notice(determinism_errors.several_batches_per_step_note(), "note")
 
     def iter_step_claims(self, num_batches: int, prefetches: bool) -> Iterator[BatchClaim]:
         claim: BatchClaim | None = self._runtime.claim_batch(num_batches, prefetches)
@@ -87,8 +79,8 @@ class StepBatchClaims:
                     raise determinism_errors.batch_without_step_error()
                 self._current_batch = None
                 self._runtime.release_batch_claim()
-                if claim.is_spare or claim.num_workers < self._runtime.num_workers:
-                    self._notify_once(determinism_errors.uneven_eval_batches_warning())
+                if claim.is_spare:
+                    raise determinism_errors.repeated_eval_batch_error()
                 raise NotTrainingError
             claim = batch.next_claim
 
@@ -100,10 +92,10 @@ class StepBatchClaims:
         self._num_epochs += 1
         seed_stream(~self._runtime.job.seed, 2 * self._num_epochs + 1)
 
-    def warn_if_exited_mid_step(self) -> None:
-        """Warns if the script has left its batch loop before a step had all its batches."""
+    def raise_if_exited_mid_step(self) -> None:
+        """Raises ConfigError if the script has left its batch loop before a step had all its batches."""
         if self._exited_mid_step:
-            self._notify_once(determinism_errors.break_mid_step_warning())
+            raise determinism_errors.break_mid_step_error()
 
     # --- the optimizer ---
 
@@ -115,7 +107,7 @@ class StepBatchClaims:
             batch.norm_covers_all_params = all(
                 is_included or parameter.grad is None for parameter, is_included in pairs
             )
-            if self._store_gradient(batch, skip_gradient=False):
+            if self._store_gradient(batch):
                 # Include all parameters: a parameter without a gradient in this batch may get one from another batch.
                 step_mask = bytes([1]) * len(param_mask) if batch.norm_covers_all_params else param_mask
                 return self._runtime.averaged_gradient_norm(0, step_mask, norm_type) * (
@@ -140,19 +132,18 @@ class StepBatchClaims:
         if batch is None or batch.has_stepped:
             raise determinism_errors.step_without_batch_error()
         if skip_gradient:
-            self._notify_once(determinism_errors.grad_scaler_skip_warning())
-        self.stepped = self._store_gradient(batch, skip_gradient=skip_gradient)
+            raise determinism_errors.grad_scaler_skip_error()
+        self.stepped = self._store_gradient(batch)
         batch.has_stepped = True
         self._num_optimizer_step_calls += 1
-        self._has_deferred_step |= not self.stepped
         if self.stepped and batch.clip_coef is not None:
             self._runtime.set_clip_coef(batch.clip_coef)
         return self.stepped
 
-    def _store_gradient(self, batch: _CurrentBatch, *, skip_gradient: bool) -> bool:
+    def _store_gradient(self, batch: _CurrentBatch) -> bool:
         """Stores the batch's gradient, if not yet stored. Returns True if the step has all its gradients."""
         if not batch.is_gradient_stored:
-            batch.next_claim = self._runtime.store_batch_gradient(skip_gradient=skip_gradient)
+            batch.next_claim = self._runtime.store_batch_gradient(skip_gradient=False)
             batch.grad_versions = self._grad_versions()
             batch.is_gradient_stored = True
         elif batch.grad_versions != self._grad_versions():
@@ -173,14 +164,7 @@ class StepBatchClaims:
         batch = self._current_batch
         if batch is not None and not batch.has_stepped and (self._num_optimizer_step_calls or self._grad_versions()):
             raise determinism_errors.run_sum_before_step_error()
-        if not self.stepped:
-            self._notify_once(determinism_errors.run_sum_mid_step_warning())
         return self.stepped
 
     def _grad_versions(self) -> object:
         return gradient_versions(self._runtime.dist_optimizers[0].parameters)
-
-    def _notify_once(self, text: str, kind: str = "alarm") -> None:
-        if text not in self._shown_notices:
-            self._shown_notices.add(text)
-            self._runtime.show_notice(text, kind)

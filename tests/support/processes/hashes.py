@@ -110,8 +110,8 @@ if run.is_main or has_trained:  # a worker may be added too late
         file.write(hashlib.sha256(values).hexdigest() + "\\n")
 """
 PER_STEP = ("--batches-per-step", "4", "--check-first-step", "off")
-# What may differ, since a warning says so: all workers were lost before the schedule had shown how it steps.
-_MAY_DIFFER_WARNING = "the result may differ from that of an undisturbed run"
+# A run may end with this error: all workers were lost before the schedule had shown how it steps.
+SCHEDULE_LOST_ERROR = "all workers were lost right after their first step"
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,8 @@ def train(directory: Path, disturbance: Disturbance) -> tuple[set[str], Counter[
             ended = runner.paceline("resume", "--json", "--workers", str(rng.randint(2, 5)), str(ended.directory))
     finally:
         runner.close()
+    if SCHEDULE_LOST_ERROR in ended.err:
+        return set(), Counter(told=1)
     assert ended.code == 0, ended.err[-2000:]
     happened.update(str(event["kind"]) for event in ended.events if event.get("kind") in ("died", "join"))
-    happened["told"] = int(any(_MAY_DIFFER_WARNING in str(event.get("text")) for event in ended.events))
     return set((ended.directory / "hashes").read_text().split()), happened

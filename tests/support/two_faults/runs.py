@@ -16,6 +16,7 @@ from typing import Any
 from safetensors.numpy import load_file
 
 from paceline.core.checkpoint.checkpoint_format import DIRECTORY_PATTERN
+from tests.support.processes.hashes import SCHEDULE_LOST_ERROR
 from tests.support.processes.runner import Runner
 from tests.support.two_faults.plans import BATCH_SIZE, EPOCHS, SIZED_SCHEDULES, STOPS, JobPlan
 
@@ -28,12 +29,12 @@ class Outcome:
     results: dict[int, dict[str, Any]]  # by rank
     checkpoint_hashes: list[tuple[int, str]]  # with their steps
     warnings: list[str]
+    is_refused: bool = False  # True if the run has ended with ``SCHEDULE_LOST_ERROR``
 
     @property
     def may_differ(self) -> bool:
-        """True if the run has warned that the workers were lost or changed before its schedule showed how it steps."""
-        phrases = ("the result may differ from that of an undisturbed run", "may lack one step in each epoch")
-        return any(phrase in text for phrase in phrases for text in self.warnings)
+        """True if the run has said that the workers were lost or changed before its schedule showed how it steps."""
+        return self.is_refused or any("may lack one step in each epoch" in text for text in self.warnings)
 
 
 def run_plan(plan: JobPlan, directory: Path) -> Outcome:
@@ -46,6 +47,8 @@ def run_plan(plan: JobPlan, directory: Path) -> Outcome:
     with closing(Runner(directory, _TIMEOUT_S)) as runner:
         ended = runner.run("train.py", *plan.options)
         for number, fault in enumerate(plan.faults):
+            if SCHEDULE_LOST_ERROR in ended.err:
+                break
             assert (directory / f"begun-{number}").is_symlink(), f"fault {number} is missing\n{ended.err}"
             if fault.kind in STOPS:
                 assert ended.code == _EXIT_CODES[fault.kind], f"exit {ended.code} after {fault.kind}\n{ended.err}"
@@ -53,6 +56,8 @@ def run_plan(plan: JobPlan, directory: Path) -> Outcome:
                 for path in directory.glob("result-*.json"):
                     path.unlink()
                 ended = runner.paceline("resume", "--json", "--workers", str(fault.workers), str(ended.directory))
+    if SCHEDULE_LOST_ERROR in ended.err:
+        return Outcome({}, [], [], is_refused=True)
     assert ended.code == 0, f"exit {ended.code}\n{ended.err}"
     return Outcome(
         {int(path.stem.partition("-")[2]): json.loads(path.read_text()) for path in directory.glob("result-*.json")},
@@ -72,6 +77,8 @@ def _hash_weights(path: Path) -> str:
 
 def list_problems(plan: JobPlan, outcome: Outcome, undisturbed: Outcome | None) -> list[str]:
     """Returns a line for each broken promise. It begins with the kind of problem, up to a colon."""
+    if outcome.is_refused:
+        return []
     results = outcome.results
     num_workers = plan.faults[-1].workers if plan.faults else plan.workers
     if not results.keys() >= set(range(num_workers)):
