@@ -66,15 +66,15 @@ class PartialSums:
         self._run = run
         self._worker = worker
         self._gather = gather
-        self._divisions_by_loop: dict[tuple[ast.stmt, frozenset[int]], dict[str, _Division]] = {}
+        self._divisions_by_loop: dict[tuple[ast.stmt, int], dict[str, _Division]] = {}
 
     def before_epoch(self, loader: BatchSharder) -> None:
         """Has the sums added up when the loop ends. Raises ConfigError for a sum that cannot be replaced there."""
-        loops = enclosing_user_loops()
+        loops = enclosing_user_loops() if self._worker.job.data == "shared" else []
         if not (loops and loops[0].is_fetching_item()):
             return
         loop = loops[0]
-        key = loop.statement, _unsharded_sizes(loader)
+        key = loop.statement, loader.loader_id
         if key not in self._divisions_by_loop:
             self._divisions_by_loop[key] = self._find_divisions(loop, loader)
         if divisions := self._divisions_by_loop[key]:

@@ -38,20 +38,15 @@ class WholeEvaluations:
 
     def before_loop(self, loader: BatchSharder) -> Iterator[Any] | None:
         """Returns all batches for an evaluation of such a script. Returns None if the workers divide the batches."""
+        if self._worker.job.data != "shared" or not isinstance(loader, SampleSharder):
+            return None
         if torch.is_grad_enabled():
             self._trained_loader_ids.add(loader.loader_id)
-        # A length that the script has already computed with is that of a worker's share.
-        has_own_length = loader.whole_length is not None or not any(call.uses for call in loader.length_calls)
-        is_whole = (
-            self._is_validation_loader(loader) and has_own_length and self._cannot_add_up and _is_in_stepless_loop()
-        )
+        # Before the first step, any loader may yet be trained on.
+        is_validation = self._worker.script_loops.has_trained and loader.loader_id not in self._trained_loader_ids
+        is_whole = is_validation and self._cannot_add_up and not _has_used_own_length(loader) and _is_in_stepless_loop()
         loader.whole_length = length_or_none(loader.original_loader) if is_whole else None
         return None if loader.whole_length is None else iter(loader.original_loader)
-
-    def _is_validation_loader(self, loader: BatchSharder) -> bool:
-        """Before the first step, any loader may yet be trained on."""
-        is_untrained = self._worker.script_loops.has_trained and loader.loader_id not in self._trained_loader_ids
-        return is_untrained and isinstance(loader, SampleSharder) and self._worker.job.data == "shared"
 
     @cached_property
     def _cannot_add_up(self) -> bool:
@@ -59,6 +54,11 @@ class WholeEvaluations:
         has_process_group = dist.is_available() and dist.is_initialized()
         has_run = any(map(_RUN_PATTERN.search, sources))
         return one_process_script.saves_same_files() and not (has_process_group or has_run)
+
+
+def _has_used_own_length(loader: BatchSharder) -> bool:
+    """True if the script has computed with the length of a worker's share."""
+    return loader.whole_length is None and any(call.uses for call in loader.length_calls)
 
 
 def _is_in_stepless_loop() -> bool:
