@@ -65,8 +65,10 @@ def _delete_copies(config: AgentConfig, copy: str, only_copies: set[str]) -> Non
         return not os.path.islink(path) and copies.find_owner(path) is Owner.PACELINE
 
     def is_replaceable(path: str) -> bool:
-        is_collected = copies.is_marked_written(path) and path not in only_copies
-        return path in sources or "/__pycache__/" in path or os.path.islink(path) or is_collected or is_fetched(path)
+        if path in only_copies:
+            return False
+        is_derived = "/__pycache__/" in path or os.path.islink(path)
+        return is_derived or path in sources or copies.is_marked_written(path) or is_fetched(path)
 
     if not is_within(realpath(config.machine.working_directory), copy):  # the owner's own copy of the project
         for path in filter(is_fetched, _iter_files(config.machine.working_directory)):
