@@ -287,3 +287,13 @@ def test_copying_model_with_party_is_rejected(tmp_path: Path):
         return dict(model.state_dict()).keys() == dict(twin.state_dict()).keys()
 
     assert run_job(body, workers=1, parties={"weather": party(tmp_path)[0]}) == [True]
+
+
+def test_step_without_wrap_is_refused(tmp_path: Path):
+    def body(run):
+        model = run.columns("weather", build("weather"))
+        model(torch.tensor([1])).sum().backward()
+        with pytest.raises(UsageError, match="would not train the net of party weather"):
+            optim.SGD(model.parameters(), lr=0.1).step()
+
+    run_job(body, workers=1, parties={"weather": party(tmp_path)[0]})

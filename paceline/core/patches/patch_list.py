@@ -304,6 +304,11 @@ EMBEDDING_STEPS = Patch(
     when="when the first paceline.Embedding or EmbeddingBag is made",
     why="optimizer.step() updates the rows that were looked up",
 )
+UNWRAPPED_PARTY_STEPS = Patch(
+    _STEP_PRE_HOOK,
+    when="in each worker of a run with parties, until the first optimizer is wrapped",
+    why="a step that would not train a party's net is refused",
+)
 
 # --- warnings ---
 

@@ -14,12 +14,13 @@ from torch.utils import _pytree as pytree
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.memory.run_state import AWAITS_PARTY
 from paceline.core.params import optimizers
+from paceline.core.patches import patch_list
 from paceline.core.process import table_scalings
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps import clipping
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
-from paceline.errors import UsageError, format_warning
+from paceline.errors import UsageError
 from paceline.extensions.columns import party_messages
 from paceline.extensions.columns.party_channels import create_transport
 from paceline.extensions.columns.party_connection import PartyConnection
@@ -39,7 +40,9 @@ class WorkerPartyClients(Extension):
         }
         self._proxy_module_by_party: dict[str, RemoteColumns] = {}
         self._optimizer_proxies: list[_PartyOptimizerProxy] = []
-        self._has_wrapped_optimizer = False  # True once the script has passed an optimizer to ``run.wrap``
+        self._step_hook = patch_list.UNWRAPPED_PARTY_STEPS.register(
+            "register_optimizer_step_pre_hook", self._refuse_unwrapped_step
+        )
         runtime.exit_stack.callback(self.close)
 
     def has_party(self, name: str) -> bool:
@@ -88,7 +91,7 @@ class WorkerPartyClients(Extension):
                 why=f"{missing} is a party of this run (--local-parties or --party)",
                 fix=f"{missing} = run.columns({missing!r}, ...) before run.wrap",
             )
-        self._has_wrapped_optimizer = True
+        self._step_hook.remove()
         parameter_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         new_optimizers = []
         for columns in self._proxy_module_by_party.values():
@@ -113,16 +116,18 @@ class WorkerPartyClients(Extension):
             columns.prefetch_forward(values)
         return batch
 
-    def close(self) -> None:
-        if not self._has_wrapped_optimizer and any(
-            columns.has_run_backward for columns in self._proxy_module_by_party.values()
-        ):
-            self._notify_user(
-                format_warning(
-                    "the script trained without run.wrap, so the nets in other parties were not trained",
+    def _refuse_unwrapped_step(self, optimizer: optim.Optimizer, *_: object) -> None:
+        stepped = optimizers.parameter_set(optimizer)
+        for name, columns in self._proxy_module_by_party.items():
+            if not stepped.isdisjoint(columns.parameters()):
+                raise UsageError(
+                    f"optimizer.step() before run.wrap would not train the net of party {name}",
+                    why="a party steps only with a wrapped optimizer",
                     fix="model, optimizer, loader = run.wrap(model, optimizer, loader)",
                 )
-            )
+
+    def close(self) -> None:
+        self._step_hook.remove()
         for columns in self._proxy_module_by_party.values():
             columns.party_connection.close()
 

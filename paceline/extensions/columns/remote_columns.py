@@ -87,7 +87,6 @@ class RemoteColumns(_RemoteSubmoduleProxy):
         ]
         self._key_match_mode = description.key_match_mode
         self._forward_ids_to_free: list[int] = []  # IDs of forward requests whose activations the party may free
-        self.has_run_backward = False  # True once a backward pass has gone through this module
         # Tracks the hyperparameters of this module's optimizer.
         self.hyperparameter_tracker: optimizers.HyperparameterWatcher | None = None
         self._batch_tensors: list[Any] = []
@@ -211,7 +210,6 @@ class RemoteColumns(_RemoteSubmoduleProxy):
             return [parameter.requires_grad for parameter in self._proxy_parameters]
 
     def _remote_backward(self, request_id: int, gradient: Tensor) -> None:
-        self.has_run_backward = True
         with torch._C.DisableTorchFunctionSubclass():
             fresh = bytes(not isinstance(parameter.grad, RemoteTensor) for parameter in self._proxy_parameters)
             payload = party_messages.PartyBackwardRequest(request_id, self.changed_hyperparameters())
