@@ -62,7 +62,7 @@ class GradientAverager(Extension):
     def prepare_optimizer(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> None:
         _averager_by_thread[threading.get_ident()] = self
         patch_list.AVERAGED_GRADIENTS.replace_undecorated("clip_grad_value_", _clip_grad_value_)
-        self._reads = sorted(gradient_reads.find_reads_in_source(), key=str)
+        self._reads = sorted((each for each in gradient_reads.find_reads_in_source() if each.needs_values), key=str)
         if self._reads:
             grad = property(_get_grad, _original_grad.__set__, _original_grad.__delete__)
             patch_list.AVERAGED_GRADIENTS.replace("grad", grad)
@@ -80,11 +80,11 @@ class GradientAverager(Extension):
         """Called when the user's code in ``frame`` reads ``parameter.grad``."""
         frames = _list_user_frames(frame)
         stack = tuple((each.f_code, each.f_lineno) for each in frames)
+        read = gradient_reads.GradientRead(frame.f_code.co_filename, frame.f_lineno)
         if stack not in self._is_shared_read_by_stack:
-            is_read = gradient_reads.line_reads_gradient(frame.f_code.co_filename, frame.f_lineno)
-            self._is_shared_read_by_stack[stack] = is_read and gradient_reads.is_on_path_to_step(frames)
+            self._is_shared_read_by_stack[stack] = read.needs_values and gradient_reads.is_on_path_to_step(frames)
         if self._is_shared_read_by_stack[stack]:
-            self.average([parameter], gradient_reads.GradientRead(frame.f_code.co_filename, frame.f_lineno, ""))
+            self.average([parameter], read)
 
     def average(self, parameters: Sequence[Tensor], cause: object) -> bool:
         """Replaces the gradients of these parameters' optimizers by the average, unless they have it. A collective.
@@ -143,7 +143,7 @@ class GradientAverager(Extension):
     def _notify_user(self, cause: object) -> None:
         if not self._has_notified and self._worker.rank == 0:
             self._has_notified = True
-            text = f"note: {cause} reads p.grad, so the workers exchange their gradients twice, which is slower"
+            text = f"note: {cause} uses p.grad, so the workers exchange their gradients twice, which is slower"
             self._worker.runtime.show_notice(text, NOTE_ONCE)
 
 

@@ -8,7 +8,10 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from torch import nn, optim
+
 from paceline.core.params import sparse_kernels
+from paceline.core.params.optimizers import parameter_set
 from paceline.core.patches import patch_list
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
@@ -24,8 +27,9 @@ def warn_if_script_never_wraps(files: FileSnapshot, warn: Callable[[str, str], N
     sources = [text for path, text in files.contents.items() if path.endswith(".py") or path == files.script]
     unwarned_pids = {os.getpid()}
 
-    def after_step(*_: Any) -> None:
-        if os.getpid() in unwarned_pids:
+    def after_step(optimizer: optim.Optimizer, *_: Any) -> None:
+        # paceline's own optimizers update plain tensors.
+        if os.getpid() in unwarned_pids and any(isinstance(each, nn.Parameter) for each in parameter_set(optimizer)):
             unwarned_pids.clear()
             warn(NEVER_WRAPPED_WARNING, UNWRAPPED)
 

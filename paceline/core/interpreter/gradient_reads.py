@@ -29,6 +29,7 @@ from paceline.system.source_files import parse_source_file
 _MENTION_PATTERN = re.compile(r"\.grad\b|clip_grad_value_")
 # Uses of ``.grad`` that give the same result as under torchrun, even without averaging.
 _HARMLESS_PATTERN = re.compile(r"\.grad\s+is\b|\.grad\s*=[^=]|\.grad(\.data)?\.(zero_|detach_)\(|.*get_total_norm.*")
+_ELEMENT_ASSIGNMENT_PATTERN = re.compile(r"\.grad\[.*\]\s*=[^=]")
 _RANK_PATTERN = re.compile("rank|(?<!__)main|master|process", re.IGNORECASE)
 
 _FunctionKey = tuple[str, int, str]  # the file, the first line and the name
@@ -38,7 +39,13 @@ _FunctionKey = tuple[str, int, str]  # the file, the first line and the name
 class GradientRead:
     file: str
     line: int
-    function: str  # its qualified name
+    function: str = ""  # its qualified name
+
+    @property
+    def needs_values(self) -> bool:
+        """False for a line that only sets gradients, or tests for them."""
+        rest = _ELEMENT_ASSIGNMENT_PATTERN.sub("", linecache.getline(self.file, self.line))
+        return ".grad" in _HARMLESS_PATTERN.sub("", rest)
 
     def __str__(self) -> str:
         return f"{Path(self.file).name}:{self.line}"

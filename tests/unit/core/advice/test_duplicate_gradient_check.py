@@ -13,7 +13,7 @@ from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 def hash_first_steps(first_row: int, dtype: torch.dtype) -> int:
     table = torch.nn.Parameter(torch.randn(10_000, 4, dtype=dtype, generator=torch.Generator().manual_seed(0)))
     reports = []
-    check = DuplicateGradientCheck([SimpleNamespace(parameters=[table])], reports.append)
+    check = DuplicateGradientCheck([SimpleNamespace(parameters=[table], has_averaged_gradients=False)], reports.append)
     for row in range(first_row, first_row + 10):
         table.grad = None
         table[row].abs().square().sum().backward()
