@@ -144,7 +144,7 @@ def test_page_has_row_for_each_machine_and_speed_ignores_evaluations(runner: Run
 
 
 @needs_plotly
-def test_server_is_local_and_read_only_needs_its_token_and_ends_at_ctrl_c(runner: Runner, run: Path) -> None:
+def test_server_is_local_and_read_only_needs_token_and_ends_at_ctrl_c(runner: Runner, run: Path) -> None:
     files = {path: path.read_bytes() for path in run.iterdir()}
     command, url = serve(runner, "--port", "0")
     port = url.port

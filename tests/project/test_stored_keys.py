@@ -43,7 +43,7 @@ KEYS: dict[Any, str] = {
     SetupRecord: "rank workers source optimizers loaders lenient epoch_shape loop_counters call_site schedules "
     "shares_random_numbers",
     InitialHyperparameters: "kind constructed assigned schedulers is_loaded is_finished",
-    DataSummary: "samples sampler columns",
+    DataSummary: "samples columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start first_epoch initial_checksums second_loaders read_ahead step "
     "stepless_call_sites first_wrap cached_loaders model_devices changed_parameters kept_numbers",

@@ -7,6 +7,7 @@ import time
 from contextlib import closing, suppress
 
 from paceline.cli.commands.invitation_input import read_invitation
+from paceline.cli.commands.join_cleanup import delete_run_files
 from paceline.cli.commands.joined_machine import JoinedMachine
 from paceline.cli.parsing.options import Flags, int_option
 from paceline.core.launcher.interrupts import InterruptCounter
@@ -17,7 +18,6 @@ from paceline.starters.invitations.join_client import JoinClient, RunUnavailable
 from paceline.starters.invitations.join_messages import RunOffer
 from paceline.starters.invitations.joined_agent import JoinedAgent
 from paceline.starters.invitations.requirements import select_missing
-from paceline.starters.invitations.run_cleanup import delete_run_files
 from paceline.system import linux_features
 from paceline.system.shell_words import join_words
 from paceline.system.signals import handle_signals, list_stop_signals

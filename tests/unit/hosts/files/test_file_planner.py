@@ -150,13 +150,13 @@ def test_token_stays_wherever_script_puts_it(source, token):
     assert not {token, "alias.txt"} & {*copied_first(f"{source}; read('alias.txt')")}
 
 
-def test_token_stays_if_script_computes_its_path():
+def test_token_stays_if_script_computes_path():
     Path("data/login.txt").write_text("hf_" + "a" * 34 + "\n")
     assert copied_first("os.environ['HF_TOKEN_PATH'] = find_login(); read('data')") == ["data/a.csv"]
 
 
 @pytest.mark.parametrize("pattern", ["private", "*.pem"])
-def test_excluded_file_stays_under_its_other_names(pattern):
+def test_excluded_file_stays_under_other_names(pattern):
     create_files("private/hard.pem", "data/target")
     os.link("private/hard.pem", "data/hard")
     Path("private/soft.pem").symlink_to("../data/target")
