@@ -27,6 +27,7 @@ from torch.nn.utils import clip_grad
 from paceline.core.exchange.gradient_average import AverageReader, LocalAverageReader
 from paceline.core.interpreter import gradient_reads
 from paceline.core.interpreter.stack_frames import is_user_code
+from paceline.core.params.optimizers import parameter_set
 from paceline.core.params.step_collectives import stepping_class_name
 from paceline.core.patches import patch_list
 from paceline.core.patches.patch import undecorated
@@ -52,7 +53,7 @@ class GradientAverager(Extension):
         self._pid = os.getpid()
         self._reads = list[gradient_reads.GradientRead]()
         self._is_step_read_by_stack: dict[_CallStack, bool] = {}
-        self._is_shared_read_by_stack: dict[_CallStack, bool] = {}
+        self._upcoming_steps_by_stack: dict[_CallStack, gradient_reads.UpcomingSteps | None] = {}
         self.num_backward_passes = 0  # counted from the first average on
         # ``id`` of a parameter -> ``_version`` when its gradient was last averaged.
         self._version_at_average: dict[int, tuple[int, int]] = {}
@@ -78,12 +79,18 @@ class GradientAverager(Extension):
 
     def before_read(self, parameter: Tensor, frame: FrameType) -> None:
         """Called when the user's code in ``frame`` reads ``parameter.grad``."""
+        if self._version_at_average.get(id(parameter)) == self._version or not self._has_peers:
+            return
         frames = _list_user_frames(frame)
         stack = tuple((each.f_code, each.f_lineno) for each in frames)
         read = gradient_reads.GradientRead(frame.f_code.co_filename, frame.f_lineno)
-        if stack not in self._is_shared_read_by_stack:
-            self._is_shared_read_by_stack[stack] = read.needs_values and gradient_reads.is_on_path_to_step(frames)
-        if self._is_shared_read_by_stack[stack]:
+        if stack not in self._upcoming_steps_by_stack:
+            steps = gradient_reads.find_upcoming_steps(frames) if read.needs_values else None
+            self._upcoming_steps_by_stack[stack] = steps
+        # An optimizer that is not about to step must not begin an exchange, which other workers would wait for.
+        if (steps := self._upcoming_steps_by_stack[stack]) is not None and any(
+            parameter in parameter_set(each) for each in steps.list_optimizers(frames)
+        ):
             self.average([parameter], read)
 
     def average(self, parameters: Sequence[Tensor], cause: object) -> bool:

@@ -24,6 +24,7 @@ import torch
 from torch.utils.data import DataLoader
 
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+optimizers, scheduler = [optimizer], torch.optim.lr_scheduler.StepLR(optimizer, 1000)
 loader = DataLoader(data, 2 if run else 4)
 if run:
     model, optimizer, loader = run.wrap(model, optimizer, loader)
@@ -53,6 +54,8 @@ STEPS = {
     "read before": "measure()\noptimizer.step()",
     "read after": "optimizer.step()\nif is_main:\n    measure()",
     "read after clip": "torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)\noptimizer.step()\nmeasure()",
+    "read before scheduler": "optimizer.step()\nmeasure()\nscheduler.step()",
+    "step in loop": "normalize()\nfor each in optimizers:\n    each.step()",
     "edit by option": "if args.normalize:\n    normalize()\noptimizer.step()",
     "two passes": "normalize()\nloss_of(model, x, y).backward()\nnormalize()\noptimizer.step()",
 }

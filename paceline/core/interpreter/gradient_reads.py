@@ -11,11 +11,11 @@ import inspect
 import linecache
 import re
 from argparse import Namespace
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 
@@ -130,11 +130,26 @@ def _depends_on_rank(condition: ast.expr) -> bool:
     return _RANK_PATTERN.search(ast.unparse(condition)) is not None
 
 
-def is_on_path_to_step(frames: Sequence[FrameType]) -> bool:
-    """True if the running line comes before a step, and a worker cannot take that step without running it. Lists the
-    cases that are known to be so: the line may be in functions, in loops without a backward pass, and under conditions
-    on those loops' variables or on the script's options."""
-    for frame in frames:
+@dataclass(frozen=True)
+class UpcomingSteps:
+    """Statements with a call of ``step``, in the function of the user's frame number ``depth``."""
+
+    depth: int
+    statements: Sequence[ast.stmt]
+
+    def list_optimizers(self, frames: Sequence[FrameType]) -> list[torch.optim.Optimizer]:
+        """Returns the optimizers that the statements name, also within a list."""
+        variables = frames[self.depth].f_globals | frame_locals(frames[self.depth])
+        values = [_look_up(node, variables) for each in self.statements for node in ast.walk(each)]
+        items = (item for value in values for item in (value if type(value) in (list, tuple) else [value]))
+        return [item for item in items if isinstance(item, torch.optim.Optimizer)]
+
+
+def find_upcoming_steps(frames: Sequence[FrameType]) -> UpcomingSteps | None:
+    """Returns the steps after the running line, if a worker cannot take them without running it. Lists the cases that
+    are known to be so: the line may be in functions, in loops without a backward pass, and under conditions on those
+    loops' variables or on the script's options."""
+    for depth, frame in enumerate(frames):
         code = frame.f_code
         path = _enclosing_statements(code, frame.f_lineno)
         conditions = list[ast.expr]()
@@ -144,23 +159,35 @@ def is_on_path_to_step(frames: Sequence[FrameType]) -> bool:
                 nodes = (node for each in _own_expressions(statement) for node in ast.walk(each))
                 conditions += [node.test for node in nodes if isinstance(node, ast.IfExp)]
                 if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.BoolOp):
-                    return False
+                    return None
             elif isinstance(statement, ast.If):
                 conditions.append(statement.test)
             elif isinstance(statement, ast.For) and "backward" not in map(_called_name, ast.walk(statement)):
                 loop_variables |= _names(statement.target)
             elif not isinstance(statement, ast.With):
-                return False
+                return None
             later = _later_siblings(code, statement)
-            step = next((index for index, each in enumerate(later) if _calls(each, "step")), None)
-            if step is not None:
-                may_skip_step = any(map(_may_jump, later[:step]))
-                return not may_skip_step and _are_same_for_all(conditions, loop_variables, frame)
+            if any(map(_takes_step, later)):
+                certain = [*filter(_takes_step, takewhile(lambda each: not _may_jump(each), later))]
+                return UpcomingSteps(depth, certain) if _are_same_for_all(conditions, loop_variables, frame) else None
             earlier = _siblings(code, statement)[: -len(later) - 1]
             conditions += [each.test for each in earlier if isinstance(each, ast.If) and _may_jump(each)]
         if not (path and _are_same_for_all(conditions, loop_variables, frame)):
-            return False
-    return False
+            return None
+    return None
+
+
+def _takes_step(statement: ast.stmt) -> bool:
+    return any(_calls(each, "step") for each in (statement.body if isinstance(statement, ast.For) else [statement]))
+
+
+def _look_up(node: ast.AST, variables: Mapping[str, object]) -> object:
+    match node:
+        case ast.Name(name):
+            return variables.get(name)
+        case ast.Attribute(owner, name):
+            return inspect.getattr_static(_look_up(owner, variables), name, None)
+    return None
 
 
 def _are_same_for_all(conditions: Sequence[ast.expr], loop_variables: set[str], frame: FrameType) -> bool:
