@@ -248,7 +248,7 @@ AUDITED = [pick_audited_batch(Job(name="test").seed, step, 2, 1.0) for step in (
 
 
 def mismatches(warnings: list[str]) -> list[str]:
-    return [text for text in warnings if re.search("computes wrongly|different gradients", text.partition("\n")[0])]
+    return [text for text in warnings if "computes wrongly" in text.partition("\n")[0]]
 
 
 @pytest.mark.slow
@@ -292,7 +292,6 @@ def test_audit_excludes_worker_after_two_mismatches() -> None:
     assert "not used any more" in last
 
 
-def test_audit_names_both_of_two_workers_if_one_is_faulty() -> None:
-    with capture_notices() as warnings:
+def test_audit_ends_run_if_two_workers_disagree() -> None:
+    with pytest.raises(ConfigError, match=determinism_errors.disputed_audit_error([0, 1], AUDITED[0] or 0, 1).what):
         train_on_workers(make_bit_flip_script(range(1, 2)), 2, audit=1.0)
-    assert mismatches(warnings) == [determinism_errors.disputed_audit_warning([0, 1], AUDITED[0] or 0, 1)]

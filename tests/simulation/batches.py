@@ -22,6 +22,7 @@ from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.memory import run_state as run_state_module
 from paceline.core.positions.data_position import make_epoch_id
+from paceline.errors import ConfigError
 from paceline.protocol import audit
 from paceline.protocol.batch_claims import MAX_MISMATCHES, BatchClaim, BatchClaims, claim_table_num_words
 from paceline.protocol.messages import UserNotice
@@ -54,6 +55,8 @@ class BatchWorld:
         """Raises AssertionError if a claim does not hold."""
         if self.random.random() < 0.2:
             _Run(self, self.random.randrange(1, len(self.counts))).play()
+            if self.met["disputed"]:
+                return
             self.met["resumed"] += 1
         _Run(self, len(self.counts)).play()
 
@@ -97,7 +100,11 @@ class _Run:
         self._plan_next()
         # Greenlets share torch's gradient mode, and take turns within ``no_grad``. The block restores the mode.
         with patch.object(run_state_module, "futex", Futexes(self.host)), torch.no_grad():
-            self.scheduler.run()
+            try:
+                self.scheduler.run()
+            except ConfigError as error:
+                self._check_dispute(error)
+                return
         assert len(self.world.buffers) - 1 == self.last, "the run has ended early"
 
     # --- the launcher ---
@@ -154,15 +161,21 @@ class _Run:
     # --- claims ---
 
     def on_notice(self, alarm: UserNotice) -> None:
-        if found := re.search(r"worker (\d+) computes wrongly.* in step (\d+)", alarm.text):
-            named = int(found[2]), int(found[1])
-            assert named in self.wrong, f"worker {named[1]} is named in step {named[0]}, and was right"
-            assert named not in self.named, f"worker {named[1]} is named twice in step {named[0]}"
-            self.named.append(named)
-            self.world.met["named"] += 1
-        else:
-            assert "compute different gradients" in alarm.text, alarm.text
-            assert self.wrong, "right gradients are disputed"
+        found = re.search(r"worker (\d+) computes wrongly.* in step (\d+)", alarm.text)
+        assert found, alarm.text
+        named = int(found[2]), int(found[1])
+        assert named in self.wrong, f"worker {named[1]} is named in step {named[0]}, and was right"
+        assert named not in self.named, f"worker {named[1]} is named twice in step {named[0]}"
+        self.named.append(named)
+        self.world.met["named"] += 1
+
+    def _check_dispute(self, error: ConfigError) -> None:
+        """The run may end only if the audit cannot tell which of its gradients is right."""
+        assert "compute different gradients" in error.what, error.what
+        assert self.wrong, "right gradients are disputed"
+        can_decide = self.is_calm and self._workers > 2 and len(self.world.faulty) == 1
+        assert not can_decide, "two right workers do not outvote a wrong one"
+        self.world.met["disputed"] += 1
 
     def check_step(self, number: int, claims: BatchClaims, votes: Sequence[audit.AuditVote]) -> int:
         """Checks what step ``number`` applies. Returns the buffers after it."""
@@ -178,12 +191,7 @@ class _Run:
             if batch == world.audited(number):
                 is_audited = len({vote.worker for vote in votes}) > 1
                 assert is_audited or not self.is_calm or self._workers - len(world.faulty) < 2, "an audit is left out"
-                if audit.is_disputed(votes):
-                    assert weights[batch] < 0, f"the disputed batch {batch} of step {number} is applied"
-                    can_decide = self.is_calm and self._workers > 2 and len(world.faulty) == 1
-                    assert not can_decide, "two right workers do not outvote a wrong one"
-                    world.met["disputed"] += 1
-                    continue
+                assert not audit.is_disputed(votes), f"the disputed batch {batch} of step {number} is applied"
             if found != right:
                 assert set(by) <= world.faulty, f"batch {batch} of step {number} was computed with other buffers"
                 assert not is_audited, f"a wrong gradient of the audited batch {batch} of step {number} is applied"
@@ -235,9 +243,7 @@ class _Worker:
                 check_parameters_not_moved=lambda: None, write_hyperparameters=lambda _: None, worker_slot=slot
             ),
         )
-        job = SimpleNamespace(
-            batches_per_step=world.per_step, audit=world.audit, seed=world.seed, until_loss=None, patience=None
-        )
+        job = SimpleNamespace(batches_per_step=world.per_step, audit=world.audit, seed=world.seed)
         channel = SimpleNamespace(send=run.on_notice)
         context: Any = SimpleNamespace(run_state=self._run_state, lock=self._lock, rank=rank, job=job, channel=channel)
         self._gradients = BatchGradients(context, [self._dist_optimizer])
@@ -264,7 +270,7 @@ class _Worker:
             turn: BatchClaim | None = gradients.claim_first_batch()
             while turn is not None and self._rank not in run.leaving:
                 self._compute(dist_optimizer.step + 1, turn)
-                turn = gradients.store_gradient(turn.batch_index + 1, skip_gradient=False)
+                turn = gradients.store_gradient(turn.batch_index + 1)
             if turn is None:
                 self._sync(dist_optimizer.step + 1)
         gradients.release_claim()

@@ -55,7 +55,6 @@ class BatchGradients:
         self._cached_hyperparameter_hash = b"", 0  # the last hyper-parameters, encoded, and their hash
         # True if the last batch was recomputed only to check another worker's gradient.
         self.was_audit_recompute = False
-        self._has_warned_of_dispute = False
 
     @property
     def _batch_claims(self) -> BatchClaims:
@@ -160,17 +159,16 @@ class BatchGradients:
 
     # --- gradients ---
 
-    def store_gradient(self, samples: int, *, skip_gradient: bool) -> BatchClaim | None:
+    def store_gradient(self, samples: int) -> BatchClaim | None:
         """Stores the gradient that the script has computed from ``samples`` samples. Then waits, and returns this
-        worker's next batch to compute, or None once all batches of the step have a gradient. ``skip_gradient``: True if
-        the gradient must not be applied.
+        worker's next batch to compute, or None once all batches of the step have a gradient.
         """
         self._dist_optimizers[0].replica.check_parameters_not_moved()
         self.was_audit_recompute = self._claimed_batch_index == self._current_step_info.audited_batch and bool(
             self._batch_claims.audit_votes(self._current_step_info)
         )
         if self._claimed_batch_index is not None:
-            self._write_gradient(self._claimed_batch_index, samples, skip_gradient=skip_gradient)
+            self._write_gradient(self._claimed_batch_index, samples)
         claim = self._wait_for_next_claim()
         self._load_model_buffers(self._step_number if claim is None else self._step_number - 1)
         if claim is None:
@@ -179,21 +177,19 @@ class BatchGradients:
             self._global_samples = sum(max(slot.averaging_weight(self._step_number), 0.0) for slot in slots)
         return claim
 
-    def _write_gradient(self, batch: int, samples: int, *, skip_gradient: bool) -> None:
+    def _write_gradient(self, batch: int, samples: int) -> None:
         dist_optimizer = self._dist_optimizers[0]
         step = self._current_step_info
         claims = self._batch_claims
         is_audited = batch == step.audited_batch
-        vote = AuditVote(self._rank, _gradient_digest(dist_optimizer) if is_audited and not skip_gradient else 0)
+        vote = AuditVote(self._rank, _gradient_digest(dist_optimizer) if is_audited else 0)
         with self._lock:
             must_store = claims.must_store_gradient(step, batch, self._participating_ranks(), vote)
             if must_store:
                 claims.invalidate_gradient(batch)
         if must_store:
-            dist_optimizer.was_gradient_finite = skip_gradient or dist_optimizer.pusher.write_batch_gradient(batch)
-            weight = (
-                float(samples) if dist_optimizer.was_gradient_finite and not skip_gradient else SKIP_GRADIENT_WEIGHT
-            )
+            dist_optimizer.was_gradient_finite = dist_optimizer.pusher.write_batch_gradient(batch)
+            weight = float(samples) if dist_optimizer.was_gradient_finite else SKIP_GRADIENT_WEIGHT
             dist_optimizer.memory.batch_slots[batch].write_weight(self._step_number, weight)
             for buffers in self.buffer_averagers:
                 buffers.publish_buffers(self._step_number, weight, batch)
@@ -204,7 +200,8 @@ class BatchGradients:
                 claims.mark_stored(step, batch, vote, settings)
             for worker in claims.add_audit_vote(step, vote) if is_audited else ():
                 is_last = claims.num_failed_audits(worker) >= MAX_MISMATCHES
-                self._warn(determinism_errors.faulty_worker_warning(worker, batch, self._step_number, is_last=is_last))
+                warning = determinism_errors.faulty_worker_warning(worker, batch, self._step_number, is_last=is_last)
+                self._context.channel.send(messages.UserNotice(warning))
             self._record_claim(None, [self._rank])
             self._run_state.notify(self._run_state.any_rank)
 
@@ -248,11 +245,8 @@ class BatchGradients:
             return
         slots = self._dist_optimizers[0].memory.batch_slots
         if step.audited_batch is not None and audit.is_disputed(votes := claims.audit_votes(step)):
-            slots[step.audited_batch].write_weight(step_number, SKIP_GRADIENT_WEIGHT)
-            if not self._has_warned_of_dispute:
-                self._has_warned_of_dispute = True
-                workers = sorted({vote.worker for vote in votes})
-                self._warn(determinism_errors.disputed_audit_warning(workers, step.audited_batch, step_number))
+            workers = sorted({vote.worker for vote in votes})
+            raise determinism_errors.disputed_audit_error(workers, step.audited_batch, step_number)
         if not claims.have_same_hyperparameters(step):
             raise determinism_errors.hyperparams_differ_error(step_number)
         counted = [batch for batch in range(step.num_batches) if slots[batch].averaging_weight(step_number) > 0]
@@ -278,11 +272,6 @@ class BatchGradients:
     def _load_model_buffers(self, step_number: int) -> None:
         for buffers in self.buffer_averagers:
             buffers.average(step_number, [self.batches_per_step])
-
-    # --- messages ---
-
-    def _warn(self, text: str) -> None:
-        self._context.channel.send(messages.UserNotice(text))
 
 
 def _gradient_digest(dist_optimizer: DistOptimizer) -> int:

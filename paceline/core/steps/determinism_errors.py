@@ -139,12 +139,12 @@ def faulty_worker_warning(worker: int, batch: int, step: int, *, is_last: bool) 
     )
 
 
-def disputed_audit_warning(workers: Sequence[int], batch: int, step: int) -> str:
+def disputed_audit_error(workers: Sequence[int], batch: int, step: int) -> ConfigError:
     *first, last = workers
     subject = f"workers {', '.join(map(str, first))} and {last}" if first else f"two processes of worker {last}"
-    return format_warning(
-        f"{subject} compute different gradients of batch {batch} in step {step}; such batches are left out",
+    return ConfigError(
+        f"{subject} compute different gradients of batch {batch} in step {step}",
         why="a machine computes wrongly, or the script has random generators of its own or carries a state from batch "
         "to batch",
-        fix="with three workers, the audit can identify the faulty worker",
+        fix="--workers 3 lets the audit identify a faulty worker; or use only the global random generators",
     )

@@ -143,7 +143,7 @@ class StepBatchClaims:
     def _store_gradient(self, batch: _CurrentBatch) -> bool:
         """Stores the batch's gradient, if not yet stored. Returns True if the step has all its gradients."""
         if not batch.is_gradient_stored:
-            batch.next_claim = self._runtime.store_batch_gradient(skip_gradient=False)
+            batch.next_claim = self._runtime.store_batch_gradient()
             batch.grad_versions = self._grad_versions()
             batch.is_gradient_stored = True
         elif batch.grad_versions != self._grad_versions():
