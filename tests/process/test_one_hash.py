@@ -16,7 +16,7 @@ def _assert_one_hash(directory: Path, way: Disturbance) -> None:
     right, _ = train(directory / "undisturbed", way.undisturbed)
     found, happened = train(directory, way)
     assert len(right) == 1
-    assert found == right or happened["told"]
+    assert found == right or happened["refused"]
 
 
 def test_three_workers_with_kills_match_single_worker_hash(tmp_path: Path) -> None:

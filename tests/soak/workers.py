@@ -88,7 +88,7 @@ def compare_hashes(seeds: range) -> int:
             right[way.undisturbed], _ = hashes.train(directory / "undisturbed", way.undisturbed)
         try:
             found, happened = hashes.train(directory, way)
-            fault = "" if found == right[way.undisturbed] or happened["told"] else "another hash"
+            fault = "" if found == right[way.undisturbed] or happened["refused"] else "another hash"
             total += happened
         except AssertionError as error:
             fault = str(error)[-2000:]
@@ -99,7 +99,7 @@ def compare_hashes(seeds: range) -> int:
             shutil.rmtree(directory)
     print(
         f"--batches-per-step: {total['died']} processes killed, {total['join']} added, {total['resumed']} resumes in "
-        f"{len(seeds)} jobs, {wrong} wrong, {total['told']} warned that they may be, {time.monotonic() - begun_s:.0f} s"
+        f"{len(seeds)} jobs, {wrong} wrong, {total['refused']} refused, {time.monotonic() - begun_s:.0f} s"
     )
     return wrong
 

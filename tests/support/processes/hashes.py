@@ -156,7 +156,7 @@ def train(directory: Path, disturbance: Disturbance) -> tuple[set[str], Counter[
     finally:
         runner.close()
     if SCHEDULE_LOST_ERROR in ended.err:
-        return set(), Counter(told=1)
+        return set(), Counter(refused=1)
     assert ended.code == 0, ended.err[-2000:]
     happened.update(str(event["kind"]) for event in ended.events if event.get("kind") in ("died", "join"))
     return set((ended.directory / "hashes").read_text().split()), happened
