@@ -55,25 +55,89 @@ def test_barrier_averages_unfinished_loop(is_closed: bool, pace: str, expected: 
     assert on_workers(body, pace=parse_pace(pace), elsewhere=elsewhere) == [[expected] * 2] * 2
 
 
+READS: dict[str, Callable[[Any], list[float]]] = {
+    "state_dict": lambda model: [value.item() for value in model.state_dict().values()],
+    "copy": lambda model: weights(copy.deepcopy(model)),
+    "eval": lambda model: weights(model.eval()),
+}
+
+
 @here_and_remote
-@pytest.mark.parametrize("save", [nn.Module.state_dict, copy.deepcopy])
-@pytest.mark.parametrize("ending", ["break", "barrier", "epoch"])
-def test_saving_own_weights_warns(ending: str, save: Callable[[nn.Module], object], elsewhere: bool) -> None:
-    def body(run: Any) -> None:
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize(("pace", "expected"), [("local:8", 4.5), ("overlap:8", 4.5), ("async:8", 9), ("async", 9)])
+def test_read_after_break_gets_shared_model(pace: str, expected: float, read: str, elsewhere: bool) -> None:
+    def body(run: Any) -> list[float] | None:
         model, loader, step = wrap(run)
         for index, _ in enumerate(loader):
             step()
-            if ending != "epoch" and index == 2:
+            if index == 2:
                 break
-        if ending == "barrier":
-            run.barrier()
-        if run.is_main:
-            save(model)
-        run.barrier()
+        return READS[read](model) if run.is_main else None
+
+    assert on_workers(body, pace=parse_pace(pace), elsewhere=elsewhere) == [[expected] * 2, None]
+
+
+@here_and_remote
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("has_sum", [False, True])
+@pytest.mark.parametrize(("readers", "expected"), [({0}, 6.0), ({0, 1}, 9.0)], ids=str)
+def test_read_within_loop_gets_an_average_and_loses_no_step(
+    readers: set[int], expected: float, has_sum: bool, read: str, elsewhere: bool
+) -> None:
+    """A worker that reads alone gets the average of step 4."""
+
+    def body(run: Any) -> tuple[list[float], list[float]]:
+        model, loader, step = wrap(run)
+        seen = []
+        for number, _ in enumerate(loader, 1):
+            step()
+            if number == 6 and run.rank in readers:
+                seen = READS[read](model)
+            if has_sum:
+                run.sum(1)
+        return seen, weights(model)
+
+    assert on_workers(body, pace=parse_pace("local:4"), elsewhere=elsewhere)[0] == ([expected] * 2, [30.0] * 2)
+
+
+@here_and_remote
+def test_weights_put_back_after_evaluation_lose_no_step(elsewhere: bool) -> None:
+    def body(run: Any) -> list[float]:
+        model, loader, step = wrap(run)
+        for number, _ in enumerate(loader, 1):
+            step()
+            if number == 6 and run.is_main:
+                backup = copy.deepcopy(model.state_dict())
+                model.load_state_dict({name: torch.ones(1) for name in backup})
+                assert weights(model.eval()) == [1.0, 1.0]
+                model.train().load_state_dict(backup)
+        return weights(model)
+
+    assert on_workers(body, pace=parse_pace("local:4"), elsewhere=elsewhere) == [[30.0] * 2] * 2
+
+
+def test_moving_average_does_not_end_each_period() -> None:
+    def body(run: Any) -> list[float]:
+        model, loader, step = wrap(run, 8)
+        history = []
+        for _ in loader:
+            step()
+            history.append(model.state_dict()["0"].item())
+        return history
+
+    assert on_workers(body, pace=parse_pace("local:8"))[0] == [1.5, 2.5, 3.5, 4.5]
+
+
+def test_saving_weights_edited_before_average_warns() -> None:
+    def body(run: Any) -> None:
+        model, _, step = wrap(run)
+        step()
+        nn.init.zeros_(model[0])
+        model.state_dict()
 
     with capture_notices() as notices:
-        on_workers(body, pace=parse_pace("local:8"), elsewhere=elsewhere)
-    assert sum("not the average" in text and "run.barrier()" in text for text in notices) == (ending == "break")
+        on_workers(body, pace=parse_pace("local:8"))
+    assert sum("not the average" in text and "run.barrier()" in text for text in notices) == 1
 
 
 @pytest.mark.parametrize("options", [{}, {"elsewhere": True}, {"elsewhere": True, "hosts": "ab", "codec": "int4"}])
@@ -94,8 +158,7 @@ def test_outer_momentum_leaves_frozen_weight(options: dict[str, Any]) -> None:
 
 
 @here_and_remote
-@pytest.mark.parametrize("is_loaded", [True, False])
-def test_restored_weights_train_as_at_first_or_warn(is_loaded: bool, elsewhere: bool) -> None:
+def test_restored_weights_train_as_at_first(elsewhere: bool) -> None:
     def body(run: Any) -> bool:
         model, loader, step = wrap(run, 16)
         initial = copy.deepcopy(model.state_dict())
@@ -105,15 +168,22 @@ def test_restored_weights_train_as_at_first_or_warn(is_loaded: bool, elsewhere: 
                 step()
             history.append(weights(model))
             run.barrier()
-            if is_loaded:
-                model.load_state_dict(initial)
-            else:
-                nn.init.zeros_(model[0])
+            model.load_state_dict(initial)
         return history[0] == history[1]
 
-    with capture_notices() as notices:
-        assert on_workers(body, pace=parse_pace("local:4:nesterov"), elsewhere=elsewhere) == [is_loaded] * 2
-    assert sum("load_state_dict" in text for text in notices) == (not is_loaded)
+    assert on_workers(body, pace=parse_pace("local:4:nesterov"), elsewhere=elsewhere) == [True] * 2
+
+
+@here_and_remote
+def test_outer_step_does_not_scale_an_edit(elsewhere: bool) -> None:
+    def body(run: Any) -> float:
+        model, loader, step = wrap(run, 8)
+        nn.init.constant_(model[0], 100.0)
+        for _ in loader:
+            step()
+        return weights(model)[0]
+
+    assert on_workers(body, pace=parse_pace("local:4:nesterov"), elsewhere=elsewhere) == [106.0] * 2
 
 
 @pytest.mark.slow

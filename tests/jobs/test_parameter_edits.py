@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import io
-from collections.abc import Callable
+import operator
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
@@ -12,7 +13,8 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.paces import Async, Local, Pace, Quorum, Sync
+from paceline.errors import ConfigError
+from paceline.paces import Async, Local, Pace, Quorum, Sync, parse_pace
 from tests.support.jobs.driver import run_job
 
 _BATCH = 12
@@ -127,6 +129,66 @@ def test_edit_applies_with_full_quorum(servers: int) -> None:
         return weight.mean().item()
 
     assert run_job(body, workers=2, servers=servers, pace=Quorum(2)) == [-14 + 8, -14 + 8]
+
+
+@pytest.mark.parametrize(
+    ("pace", "hosts"), [("local:8", ()), ("overlap:4", ("", "b")), ("local:8", ("", "b", "b")), ("overlap:8", "abc")]
+)
+def test_pruned_weights_stay_zero_with_local_steps(pace: str, hosts: Sequence[str]) -> None:
+    def body(run: Any) -> list[list[float]]:
+        model = copy.deepcopy(_MODEL).float()
+        optimizer = optim.Adam(model.parameters(), lr=0.05)
+        _, _, loader = run.wrap(model, optimizer, DataLoader(_INPUTS.float(), batch_size=2))
+        weight = model.get_parameter("0.weight")
+        for _ in range(2):
+            for number, inputs in enumerate(loader):
+                optimizer.zero_grad()
+                model(inputs).square().mean().backward()
+                optimizer.step()
+                weight.data[:, :2] = 0.0
+                if number == 6:
+                    break
+        run.barrier()
+        return weight.tolist()
+
+    options = {"elsewhere": True, "hosts": hosts, "codec": "int4"} if hosts else {}
+    first, *others = run_job(body, workers=len(hosts) or 3, pace=parse_pace(pace), **options)
+    assert all(row[:2] == [0, 0] and all(row[2:]) for row in first)
+    assert all(other == first for other in others)
+
+
+@pytest.mark.parametrize("elsewhere", [False, True])
+@pytest.mark.parametrize("pace", ["bounded:0", "async:4"])
+def test_edit_that_would_be_lost_is_refused(pace: str, elsewhere: bool) -> None:
+    with pytest.raises(ConfigError, match="changes parameters outside"):
+        run_job(lambda run: train(run, decay, 2), workers=2, pace=parse_pace(pace), elsewhere=elsewhere)
+
+
+TABLE_EDITS: dict[str, Callable[[Any], object]] = {
+    "method": lambda weight: weight.mul_(0.5),
+    "data": lambda weight: weight.data.div_(2),
+    "operator": lambda weight: operator.isub(weight, weight / 2),
+    "copy": lambda weight: weight.copy_(weight / 2),
+}
+
+
+@pytest.mark.parametrize("edit", TABLE_EDITS)
+@pytest.mark.parametrize("options", [{}, {"pace": Async()}, {"elsewhere": True, "hosts": ("", "b")}], ids=str)
+def test_edit_of_sparse_table_is_applied_once(options: dict[str, Any], edit: str) -> None:
+    def body(run: Any) -> float:
+        table = nn.Embedding.from_pretrained(torch.ones(2, 1), freeze=False, sparse=True)
+        optimizer = optim.SGD(table.parameters(), 0.01)
+        _, _, loader = run.wrap(table, optimizer, DataLoader(torch.zeros(5, dtype=torch.long)))
+        for _ in range(3):
+            for ids in loader:
+                table(ids).sum().backward()
+                optimizer.step()
+            with torch.no_grad():
+                TABLE_EDITS[edit](table.weight)
+        run.barrier()
+        return table.weight[1].item()
+
+    assert run_job(body, workers=2, **options) == [0.125] * 2
 
 
 def test_edit_by_one_worker_reaches_all() -> None:

@@ -36,6 +36,7 @@ class DistOptimizerBase:
     has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
     has_averaged_gradients = False  # True from when ``p.grad`` gets the average of all workers until the step
     scaling = NO_SCALING  # that of ``--scale-lr`` for the next step
+    may_edit_tables = True  # False if a script's edit of a table with sparse gradients would be repeated or lost
     # A sketch of the next update that was made in advance, or on another host; None: ``take_sketch`` makes it.
     pending_sketch: bytes | None = None
     copy_shared_state: Callable[[], None] = staticmethod(lambda: None)  # to ``optimizer.state``

@@ -253,9 +253,15 @@ OBSERVED_MODELS = Patch(
     why="the worker notices cleared gradients and loaded weights, without hooks that would be saved with the model",
 )
 SAVED_MODELS = Patch(
-    *_in_each("torch.nn", "Module._save_to_state_dict Module.__getstate__"),
-    when="in worker 0 with --pace local:H, overlap:H or async:H",
-    why="the worker warns if the script saves weights that are not averaged",
+    *_in_each("torch.nn", "Module.train Module.state_dict Module.__getstate__"),
+    when="with several workers, unless --pace is sync",
+    why="a script that saves or evaluates gets the workers' shared model",
+)
+SHARED_TABLES = Patch(
+    *_in_each("torch.nn", "Parameter.mul_ Parameter.div_ Parameter.add_ Parameter.sub_ Parameter.copy_"),
+    *_in_each("torch.nn", "Parameter.__imul__ Parameter.__itruediv__ Parameter.__iadd__ Parameter.__isub__"),
+    when="when an optimizer with sparse gradients is wrapped",
+    why="the workers share such a table, so only one of them applies the script's edit",
 )
 PARAMETER_DATA = Patch(
     "torch.nn:Parameter.data",

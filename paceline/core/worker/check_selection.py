@@ -8,7 +8,6 @@ from paceline.core.advice.augmentation_check import AugmentationCheck
 from paceline.core.advice.check_events import Check, CheckList
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.last_batch_check import LastBatchCheck
-from paceline.core.advice.local_weights_check import LocalWeightsCheck
 from paceline.core.advice.lost_optimizer_check import LostOptimizerCheck
 from paceline.core.advice.schedule_end_check import ScheduleEndCheck
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
@@ -31,8 +30,6 @@ def select_checks(runtime: WorkerRuntime, sharders: Mapping[int, BatchSharder], 
         checks.append(DuplicateGradientCheck(runtime.dist_optimizers, runtime.report_gradient_fingerprint))
         if job.data == "shared" and not restart_reason:  # a restart restores the data's order only within the loop
             checks.append(ManualShuffleCheck(runtime.report_row_order_hashes))
-    if runtime.rank == 0 and not job.pace.sends_gradients:
-        checks.append(LocalWeightsCheck(job, runtime.dist_optimizers, runtime.show_notice))
     if restart_reason:
         checks.append(LostOptimizerCheck(runtime))
     if runtime.rank == 0 and restart_reason == RESUMED and not job.batches_per_step:

@@ -185,9 +185,8 @@ class LockstepRuntime:
         if components.termination.finished or components.fast_forward.are_steps_ignored:
             return
         if components.context.job.pace.is_synchronous:
-            has_changes = any(each.period.has_unsent_changes for each in components.dist_optimizers)
-            if has_changes and ReadBarrier(components, is_after_loop=is_after_loop).agree_to_average():
-                self.average_local_steps()
+            if any(each.period.has_unsent_changes for each in components.dist_optimizers):
+                ReadBarrier(components, is_after_loop=is_after_loop).average_if_agreed(self.average_local_steps)
             return
         components.local_step_flusher.flush_local_steps()
         if is_after_loop:

@@ -28,21 +28,39 @@ class ReadBarrier:
         self._rank = context.rank
         self._optimizers = components.dist_optimizers
         self._is_after_loop = is_after_loop
-        self._sums = components.collectives.open_reduce_buffer()
+        self._summing = set[int]()  # the workers that wait for this one in ``run.sum``
         period_steps = context.job.pace.local_steps << self._run_state.pace_doublings
         self._deadline_s = time.monotonic() + _TIMEOUT_S + 2 * period_steps * max(self._run_state.longest_step_ns) / 1e9
 
-    def agree_to_average(self) -> bool:
-        """At ``--pace local`` and ``overlap``: waits, and returns True if this worker must now end its period."""
+    def average_if_agreed(self, average: Callable[[], None]) -> None:
+        """At ``--pace local`` and ``overlap``: waits, and calls ``average`` if all workers end their periods now."""
         self._components.local_step_flusher.publish_position()
-        return self._run_state.wait_until(self._poll_agreement)
+        if self._run_state.wait_until(self._poll_agreement):
+            average()
+            self._run_state.wait_until(self._poll_peers_resumed)
+
+    def _poll_peers_resumed(self) -> Waiting | None:
+        """A ``run.sum`` would leave out a worker that is still marked as waiting for this average."""
+        run_state = self._run_state
+        positions = run_state.average_positions
+        for peer in range(run_state.rank_limit):
+            is_marked = run_state.wait_state[peer] == AWAITS_FINAL_AVERAGE and positions[peer] == positions[self._rank]
+            if is_marked and not is_excluded(peer, run_state):
+                return Waiting(peer, f"worker {peer} has not finished the average")
+        return None
 
     def _poll_agreement(self) -> bool | Waiting:
+        self._find_summing_workers()
         with self._context.lock:  # so that no worker withdraws after another has counted on it
             outcome = self._check_peers(self._check_position)
             if outcome is False:
                 self._run_state.average_positions[self._rank] = 0
             return outcome
+
+    def _find_summing_workers(self) -> None:
+        """May ask the launcher for memory, so call it without the lock."""
+        ranks = filter(self._run_state.evaluation_table.is_in_sum, range(self._run_state.rank_limit))
+        self._summing = {r for r in ranks if self._components.collectives.open_reduce_buffer().is_waiting_for_result(r)}
 
     def _check_peers(self, check: Callable[[int], bool | Waiting]) -> bool | Waiting:
         outcomes = [check(peer) for peer in range(self._run_state.rank_limit) if peer != self._rank]
@@ -74,14 +92,18 @@ class ReadBarrier:
 
     def _is_in_collective(self, peer: int) -> bool:
         counts = self._run_state.num_all_gathers
-        return self._sums.is_waiting_for_result(peer) or counts[peer] > counts[self._rank]
+        return peer in self._summing or counts[peer] > counts[self._rank]
 
     def wait_for_last_updates(self) -> None:
         """At asynchronous paces: waits until each other worker has ended, waits itself, or has overtaken this one."""
         self._run_state.average_positions[self._rank] = 1
         self._context.notify_waiters()
-        self._run_state.wait_until(lambda: self._check_peers(self._check_clock))
+        self._run_state.wait_until(self._poll_clocks)
         self._run_state.average_positions[self._rank] = 0
+
+    def _poll_clocks(self) -> bool | Waiting:
+        self._find_summing_workers()
+        return self._check_peers(self._check_clock)
 
     def _check_clock(self, peer: int) -> bool | Waiting:
         run_state = self._run_state

@@ -25,7 +25,7 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, format_warning
+from paceline.errors import ConfigError
 from paceline.events import ON_DEVICE
 from paceline.extensions.ddp.batch_division import BatchDivision
 from paceline.extensions.ddp.data_parallel import BufferBroadcaster
@@ -215,11 +215,7 @@ class DdpWorker(Worker):
             if inner_optimizers(optimizer) != [optimizer] or not (num_shared or (parameters and self.job.workers == 1)):
                 continue
             if 0 < num_shared < len(parameters) and self.job.workers > 1:
-                self.fallback.prefer_torch_groups(
-                    "an optimizer that also trains parameters outside DistributedDataParallel"
-                )
-                if self.rank == 0:
-                    self.runtime.show_notice(_PARTLY_SHARED_WARNING)
+                self.fallback.check_parameters_outside_models(optimizer)
             if not self.dist_optimizers:  # the script may have loaded a checkpoint into DistributedDataParallel
                 self._check_initial_weights("the first forward pass", optimizer.param_groups[0]["params"])
             live_optimizers.mark_wrapped(optimizer)
@@ -494,6 +490,11 @@ class DdpWorker(Worker):
         self._broadcast_buffers_if_weights_agree()
         self._lockstep.pull_exact_parameters()
 
+    def _average_for_read(self, is_after_loop: bool) -> None:
+        if not self.log.is_replaying:
+            self.log.flush()
+            super()._average_for_read(is_after_loop)
+
     def _broadcast_buffers_if_weights_agree(self) -> None:
         """With local steps, replaces the broadcast before each forward pass, which would make the ranks wait in every
         step. A collective. A replay has no periods, so it broadcasts where the history says."""
@@ -609,13 +610,6 @@ class DdpWorker(Worker):
         self.log.flush()
         if not self.runtime.finished:  # a run that ``--steps`` has ended may be resumed
             self._weight_edits.save_all_edits()
-
-
-_PARTLY_SHARED_WARNING = format_warning(
-    "an optimizer also trains parameters outside DistributedDataParallel, whose gradients are averaged too",
-    why="under torchrun, each rank would train its own copy of these",
-    fix="add --process-groups torch",
-)
 
 
 def _other_initial_weights_error(rank: int) -> ConfigError:

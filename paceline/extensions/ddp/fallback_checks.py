@@ -9,7 +9,9 @@ from torch import nn, optim
 
 from paceline.config.ddp_scripts import ADD_WRAP_FIX, PLAIN_SCRIPT_MESSAGE
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.params.flat_layout import trainable_parameters
 from paceline.core.params.optimizers import parameter_set
+from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.errors import UsageError, format_warning
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
@@ -22,6 +24,7 @@ from paceline.protocol.messages import SHOW_ONCE
 
 # Warn after this many backward passes without an optimizer; a script may compute a few gradients before it trains.
 _BACKWARD_PASSES_BEFORE_WARNING = 20
+_COMPARISON_CALL = "the comparison of the parameters outside DistributedDataParallel"
 
 
 class FallbackChecks:
@@ -96,6 +99,18 @@ class FallbackChecks:
         is_new_run = not self._runtime.variable_calls.restart_reason
         if is_new_run and self._log.num_steps <= FIRST_STEP_BEFORE_SKIP and can_use_torch_groups(self._job):
             require_torch_groups(what)
+
+    def check_parameters_outside_models(self, optimizer: optim.Optimizer) -> None:
+        """For an optimizer that trains more than DDP models. If the other parameters begin equal on all ranks, they
+        are trained as a part of the model. Raises ConfigError if each rank has its own. A collective."""
+        what = "an optimizer that also trains parameters outside DistributedDataParallel"
+        self.prefer_torch_groups(what)
+        if self._log.has_steps_to_replay and self._log.next_collective_name != _COMPARISON_CALL:
+            return  # the history is from a version without this call
+        outside = [p for _, p in trainable_parameters(optimizer) if id(p) not in self._shared_param_ids]
+        fingerprint = b"%d" % params_fingerprint(outside)
+        if self._log.collective(_COMPARISON_CALL, fingerprint, lambda parts: b"%d" % len(set(parts))) != b"1":
+            require_torch_groups(what, "these parameters differ among the ranks, and paceline would average them")
 
     def on_unaveraged_gradient_read(self, location: str) -> None:
         self.prefer_torch_groups(f"a library that reads p.grad, in {location}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -26,7 +27,12 @@ class ProxyPeriod(Period):
     takes_local_steps = True
 
     def __init__(
-        self, route: GradientRoute, receiver: ProxyGradientReceiver, channel: WorkerConnection, job: Job
+        self,
+        route: GradientRoute,
+        receiver: ProxyGradientReceiver,
+        channel: WorkerConnection,
+        job: Job,
+        store_edits: Callable[[bytes], None],
     ) -> None:
         super().__init__(route.dist_optimizer, job.pace, is_balanced=job.balance)
         self.fragment_exchange = route.dist_optimizer.period.fragment_exchange
@@ -34,6 +40,7 @@ class ProxyPeriod(Period):
         self._route = route
         self._receiver = receiver
         self._channel = channel
+        self._store_edits = store_edits
         self._update: PushedGradientsInfo | None = None
         self._nonfinite_param: int | None = None
         self._step_at_start = route.dist_optimizer.step
@@ -73,6 +80,7 @@ class ProxyPeriod(Period):
             self._channel.call_worker(mirror_messages.SendLocalGradient(self._route.index))
             update = msgspec.structs.replace(update, is_sent_on_request=False)
         self._receiver.receive_gradients(update)
+        self._store_edits(update.exact_mask)
         self._route.pusher.write_gradient(skip_gradient=False, is_local_step=False)
         self._imitate_nonfinite_gradient()  # the warning after the step names the parameter
         self.has_ended_in_call = True

@@ -71,6 +71,7 @@ class LocalStepFlusher:
             while (next_index := run_state.wait_until(lambda: self._next_optimizer_to_flush(indices))) is not None:
                 self._flush_optimizer(next_index)
             run_state.wait_state[rank] = NOT_WAITING
+            run_state.notify(rank)
 
     def publish_position(self) -> None:
         """Tells the other workers after which round and local step this worker is ready for an early average."""
