@@ -28,8 +28,9 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.errors import format_warning
 
 _CallSite = tuple[tuple[CodeType, int], ...]
+_CORE = __name__.rsplit(".", 2)[0]
 # The frames of these modules show that paceline itself reads the model, as for a checkpoint.
-_OWN_MODULES = tuple(f"paceline.core.{name}" for name in ("worker", "epochs", "variables", "checkpoint", "restart"))
+_OWN_MODULES = tuple(f"{_CORE}.{name}" for name in ("worker", "epochs", "variables", "checkpoint", "restart"))
 _OWN_WEIGHTS_WARNING = (
     "the model that the script saved or evaluated after its last step is worker 0's own, not the average"
 )
