@@ -33,10 +33,8 @@ from paceline.protocol.effects import (
 from paceline.protocol.server_changes import ServerScaler, replacement_effects
 
 # A worker sends this warning if its script trains before any run.wrap. The coordinator decides whether to show it.
-NEVER_WRAPPED_WARNING = format_warning(
-    "the script never called run.wrap, so each worker trains a model of its own",
-    fix=ADD_WRAP_FIX,
-)
+NEVER_WRAPPED_MESSAGE = "the script never called run.wrap, so each worker trains a model of its own"
+NEVER_WRAPPED_WARNING = format_warning(NEVER_WRAPPED_MESSAGE, fix=ADD_WRAP_FIX)
 NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline has no model to save"
 # Replaces the class of a rank's first error on the machine to which it has moved.
 _FAILED_AFTER_MOVE = "FailedAfterMove"
@@ -124,6 +122,7 @@ class Coordinator:
         self._num_memory_requests = 0
         # False once NEVER_WRAPPED_WARNING has been shown, or if the script is not expected to train.
         self.should_warn_unwrapped = True
+        self.refuses_unwrapped = False  # True if an optimizer's step before any run.wrap ends the run
 
     def mark_as_invited(self, rank: int, host: str) -> None:
         """Treats a worker of the start like one that came later: the run survives its failure until it has trained."""
@@ -207,7 +206,11 @@ class Coordinator:
             case messages.RequestMemory():
                 return self._on_memory_request(rank, message)
             case messages.UserNotice(kind=messages.UNWRAPPED):
-                return self._warn_if_never_wrapped()
+                effects = self._warn_if_never_wrapped()
+                if effects and self.refuses_unwrapped:
+                    failure = messages.ProcessFailed("UsageError", NEVER_WRAPPED_MESSAGE, fix=ADD_WRAP_FIX)
+                    return self._fail_run("worker", rank, failure)
+                return effects
             case messages.StepMetrics():
                 worker.num_step_reports += 1
                 if worker.has_made_progress:

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from paceline.errors import format_names, format_warning
+from paceline.errors import format_names
+from paceline.protocol.differences import Difference
 from paceline.protocol.messages import ReplicaState
 
-WARNING_START = "the replicas differ"
+MESSAGE_START = "the replicas differ"
 MAX_POSITIONS = 32  # older positions are forgotten: a worker that reports so late is not compared
-
 _WHY_AND_FIX_BY_KIND = {
     "weights": (
         "a script changes them by values of its own, or paceline has a bug",
@@ -26,7 +26,8 @@ _WHY_AND_FIX_BY_KIND = {
     ),
     "settings": (
         "each script sets them by a value of its own, such as its loss or its number of batches",
-        "scheduler.step(run.mean(loss)); pass a scheduler to run.wrap, or compute the rate from run.step",
+        "decide by run.mean(loss) in place of loss; count steps by run.step, or give all workers the same count "
+        "with paceline run --split-batches",
     ),
     "schedulers": (
         "the scripts have not stepped them equally often",
@@ -46,27 +47,29 @@ class ReplicaComparison:
     def __init__(self) -> None:
         self._states_by_position: dict[str, dict[int, ReplicaState]] = {}  # position -> rank -> report
         self._last_agreement: dict[tuple[str, int], str] = {}  # (kind, rank) -> position
+        self._reported = set[tuple[str, bool]]()  # (kind, whether a correct script can have that difference)
         self.difference_by_kind: dict[str, str] = {}
 
-    def add_report(self, rank: int, state: ReplicaState) -> list[str]:
-        """Returns a warning for each new kind of difference. Ignores a rank's second report for a position."""
+    def add_report(self, rank: int, state: ReplicaState) -> list[Difference]:
+        """Returns the differences of new kinds. Ignores a rank's second report for a position."""
         states = self._states_by_position.setdefault(state.position, {})
         if len(self._states_by_position) > MAX_POSITIONS:
             del self._states_by_position[next(iter(self._states_by_position))]
         # Equal reports share their values, so that memory hardly grows with the number of workers either.
         equal = (each.values_by_kind for each in states.values() if each.values_by_kind == state.values_by_kind)
         state = replace(state, values_by_kind=next(equal, state.values_by_kind))
-        warnings = list[str]()
+        differences = list[Difference]()
         for kind, peer, what in _compare(rank, states) if states.setdefault(rank, state) is state else ():
             if not what:
                 self._last_agreement |= {(kind, rank): state.position, (kind, peer): state.position}
-            elif kind not in self.difference_by_kind:
+            elif (key := (kind, _may_be_right(kind, state, states.get(peer, state)))) not in self._reported:
+                self._reported.add(key)
                 last = self._last_agreement.get((kind, rank)) or self._last_agreement.get((kind, -1))
                 what += f"; they last agreed {last}" if last else "; they were not compared before"
-                self.difference_by_kind[kind] = what
+                self.difference_by_kind.setdefault(kind, what)
                 why, fix = _WHY_AND_FIX_BY_KIND[kind]
-                warnings.append(format_warning(f"{WARNING_START}: {what}", why=why, fix=fix))
-        return warnings
+                differences.append(Difference(f"{MESSAGE_START}: {what}", why, fix, may_be_right=key[1]))
+        return differences
 
 
 def _compare(rank: int, states: dict[int, ReplicaState]) -> Iterator[tuple[str, int, str]]:
@@ -86,6 +89,20 @@ def _compare(rank: int, states: dict[int, ReplicaState]) -> Iterator[tuple[str, 
         shares = ", ".join(f"worker {worker}: {states[worker].num_samples}" for worker in sorted(states))
         text = f"{total} samples are counted {state.position} ({shares}), and {state.num_planned_samples} were planned"
         yield "samples", -1, text * (total != state.num_planned_samples)
+
+
+def _may_be_right(kind: str, first: ReplicaState, second: ReplicaState) -> bool:
+    """True if the workers' unequal numbers of batches can explain a difference. A worker without a batch misses its
+    script's update of a moving average, of a scheduler, and of a count from which the script computes its rate."""
+    if kind != "settings":
+        return kind in ("frozen weights", "schedulers")
+    if first.num_own_steps == second.num_own_steps:
+        return False
+    settings, other_settings = first.values_by_kind[kind], second.values_by_kind[kind]
+    constant = set(first.constant_settings).intersection(second.constant_settings)
+    is_constant = any(settings.get(name) != other_settings.get(name) for name in constant)
+    counts = (each.values_by_kind.get("schedulers", {}) for each in (first, second))
+    return not is_constant or bool(_describe_difference("schedulers", *counts))
 
 
 def _describe_difference(kind: str, first: dict[str, str], second: dict[str, str]) -> str:

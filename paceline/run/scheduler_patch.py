@@ -6,13 +6,15 @@ more often than planned, as by a fast worker with ``--assign lease``.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial, wraps
+from numbers import Real
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
-from torch import nn, optim
+from torch import Tensor, nn, optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
-from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 from torch.optim.swa_utils import AveragedModel
 
 from paceline.core.patches import patch_list
@@ -22,6 +24,7 @@ from paceline.run.pickling import hide_patches_from_pickle, without_patched_meth
 
 _wrapped_optimizers: WeakSet[optim.Optimizer] = WeakSet()
 _patched_schedulers = WeakValueDictionary[int, LRScheduler]()  # by ID, since a dataclass has no hash
+_schedulers_with_shared_metric = WeakValueDictionary[int, ReduceLROnPlateau]()
 _worker_by_model: WeakKeyDictionary[nn.Module, ref[Worker]] = WeakKeyDictionary()  # wrapped model -> its worker
 _original_update_parameters = AveragedModel.update_parameters
 
@@ -47,6 +50,34 @@ def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
     scheduler.step = step  # type: ignore[method-assign]
     scheduler.state_dict = state_dict  # type: ignore[method-assign]  # torch's would save the patched ``step``
     hide_patches_from_pickle(scheduler)
+
+
+def average_plateau_metric(scheduler: ReduceLROnPlateau, worker: Worker, average: Callable[[float], float]) -> None:
+    """Makes ``scheduler.step(loss)`` between two epochs use the mean of the workers' losses, so that all workers lower
+    their rate together. Within an epoch, a worker without a batch would miss the call."""
+    if id(scheduler) in _schedulers_with_shared_metric:
+        return
+    _schedulers_with_shared_metric[id(scheduler)] = scheduler
+    patch_scheduler_step(scheduler, worker)  # first, since a worker whose step is skipped must still add its loss
+    original_step = scheduler.step
+
+    def share(metric: Any) -> Any:
+        is_number = isinstance(metric, Real) or (isinstance(metric, Tensor) and metric.numel() == 1)
+        is_in_loop = any(loader.is_open for loader in worker.script_loops.loaders.values())
+        return (
+            average(metric.item() if isinstance(metric, Tensor) else float(metric))
+            if is_number and not is_in_loop
+            else metric
+        )
+
+    @wraps(original_step)
+    @_disable_dynamo
+    def step(*args: Any, **kwargs: Any) -> Any:
+        if "metrics" in kwargs:
+            return original_step(*args, **kwargs | {"metrics": share(kwargs["metrics"])})
+        return original_step(*map(share, args[:1]), *args[1:], **kwargs)
+
+    scheduler.step = step  # type: ignore[method-assign]
 
 
 def skip_lr_and_ema_on_accumulation(worker: Worker) -> None:

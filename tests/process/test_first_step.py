@@ -153,6 +153,7 @@ def test_exact_scripts_get_no_warning(kind: str, runner: Runner) -> None:
 def test_split_batches_are_compared_with_whole_batch(kind: str, message: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--split-batches", args=[kind])
     assert any(message in event.get("text", "") for event in ended.events)
+    assert ended.code == (3 if kind == "sum of a batch" else 0)
 
 
 @pytest.mark.slow

@@ -1,9 +1,10 @@
-"""Scripts whose workers decide by losses of their own are told so."""
+"""Workers that decide by losses of their own come to one decision, or the run ends or warns."""
 
 from __future__ import annotations
 
 import pytest
 
+from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import Runner
 
 SCRIPT = """
@@ -58,7 +59,7 @@ for epoch in range(3):
         ("extra pass", "compute different gradients from the same samples"),
         ("mean", None),
         pytest.param("random", None, marks=pytest.mark.long),
-        pytest.param("plateau", "different settings after epoch 3: lr", marks=pytest.mark.replicas_may_differ),
+        ("plateau", None),
         pytest.param("plateau of mean", None, marks=pytest.mark.long),
         pytest.param("two schedulers", None, marks=pytest.mark.long),
     ],
@@ -68,3 +69,50 @@ def test_decisions_on_local_loss_warn(kind: str, expected: str | None, runner: R
     assert ended.code == 0
     warnings = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
     assert [expected is not None and expected in text for text in warnings] == [True] * (expected is not None)
+
+
+DECIDES = """
+import os, sys
+import torch
+from torch.utils.data import DataLoader
+import paceline
+
+run = paceline.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+model, optimizer, loader = run.wrap(model, optimizer, DataLoader(torch.randn(8, 1), 2))
+for epoch in range(10**9):
+    for x in loader:
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+    is_own = epoch == 1 and not os.path.exists("mended")
+    if "rate" in sys.argv and is_own:
+        optimizer.param_groups[0]["lr"] /= 1 + run.rank
+    if "load" in sys.argv and is_own:
+        model.load_state_dict({name: value + run.rank for name, value in model.state_dict().items()})
+    if "stop" in sys.argv and is_own and run.rank:
+        break
+    if run.finished:
+        break
+print("rate", optimizer.param_groups[0]["lr"])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.replicas_may_differ
+@pytest.mark.parametrize(
+    ("kind", "error"),
+    [
+        ("rate", "workers 0 and 1 have different settings after"),
+        pytest.param("load", "workers 0 and 1 load different weights into the model", marks=pytest.mark.long),
+        pytest.param("stop", "worker 1 stopped after epoch 2, and worker 0 trains on", marks=pytest.mark.long),
+    ],
+)
+def test_own_decision_ends_run_with_checkpoint_that_resumes(kind: str, error: str, runner: Runner) -> None:
+    ended = runner.run(DECIDES, args=[kind])
+    assert (ended.code, error in ended.error, "warning" in ended.err) == (3, True, False), ended.err
+    runner.write("mended", "")
+    resumed = resume_run(runner, ended, "--steps", str(ended.summary["steps"] + 8))
+    assert (resumed.code, "replicas differ" in resumed.err) == (0, False), resumed.err
+    assert [resumed.log(rank).splitlines()[-1] for rank in range(2)] == ["rate 0.1"] * 2

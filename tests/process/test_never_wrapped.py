@@ -1,4 +1,4 @@
-"""A plain script never trains as separate copies. One that imports paceline and never wraps is warned."""
+"""A script that never wraps does not train as separate copies, unless it reads its rank."""
 
 import signal
 
@@ -65,9 +65,15 @@ def test_plain_script_on_several_workers_ends_with_lines_to_add(options: tuple[s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), pytest.param(("--hosts", "localhost:2"), marks=pytest.mark.long)])
-def test_unwrapped_script_warns_once_before_exit(options: tuple[str, ...], runner: Runner) -> None:
+def test_unwrapped_script_is_refused_at_first_step(options: tuple[str, ...], runner: Runner) -> None:
+    ended = runner.run("import paceline" + PLAIN + "while True:\n    train()\n", *options)
+    assert (ended.code, WARNING in ended.error) == (2, True), ended.err
+
+
+@pytest.mark.long
+def test_unwrapped_script_that_reads_rank_warns_once(runner: Runner) -> None:
     waits = "import os, select\ntrain()\nwhile not os.path.exists('end'):\n    select.select([], [], [], 0.05)\n"
-    running = runner.start_run("import paceline" + PLAIN + waits, *options)
+    running = runner.start_run("import paceline\nprint(paceline.init().rank)" + PLAIN + waits)
     running.wait_for_output(WARNING)
     runner.write("end", "")
     ended = running.end()
@@ -77,7 +83,7 @@ def test_unwrapped_script_warns_once_before_exit(options: tuple[str, ...], runne
 
 @pytest.mark.slow
 def test_ctrl_c_and_resume_explain_why_unwrapped_script_has_no_checkpoint(runner: Runner) -> None:
-    running = runner.start_run("import paceline" + PLAIN + "while True:\n    train()\n")
+    running = runner.start_run("import paceline" + PLAIN + "while True:\n    train()\n", "--workers", "1")
     running.wait_for_output(WARNING)
     running.signal(signal.SIGINT)
     stopped = running.end()

@@ -1,4 +1,4 @@
-"""A run whose replicas differ warns once, names the difference in summary.json, and continues."""
+"""An unchanged script whose replicas differ warns once, names the difference in summary.json, and continues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scripts whose workers shuffle on their own, or take statistics from their own part of the data, are told so."""
+"""All workers shuffle in the same way. Scripts that take statistics from their own part of the data are told so."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
 import paceline
 
-kind, N = sys.argv[1], 20_000 if sys.argv[1] == "long list" else 64
+kind, N = sys.argv[1], 64
 x = torch.arange(N)
 
 
@@ -51,7 +51,9 @@ run = paceline.init()
 source = batches if kind == "batches" else DataLoader(data, N // 8)
 model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), source)
 for epoch in range(2):
-    if kind in ("list", "long list"):
+    if kind == "no seed":
+        np.random.default_rng().shuffle(data.records)
+    elif kind == "list":
         random.shuffle(data.records)
     elif kind == "one seed":
         random.Random(epoch).shuffle(data.records)
@@ -146,6 +148,12 @@ def long(*cases: str) -> list[object]:
 def test_shuffles_between_epochs_are_equal_on_all_workers(kind: str, runner: Runner) -> None:
     ended = runner.run(SHUFFLES, "--workers", "2", args=[kind])
     assert (warning_texts(ended), "each once: True" in ended.out) == ([], True)
+
+
+@pytest.mark.long
+def test_shuffle_without_seed_ends_run(runner: Runner) -> None:
+    ended = runner.run(SHUFFLES, "--workers", "2", args=["no seed"])
+    assert (ended.code, "each has shuffled `dataset.records`" in ended.error) == (3, True), ended.err
 
 
 @pytest.mark.slow

@@ -159,9 +159,6 @@ for inputs, wanted in loader:
 
 @pytest.mark.long
 @pytest.mark.parametrize("args", [[], ["apart"]])
-def test_differing_worker_data_warns(args: list[str], runner: Runner) -> None:
+def test_differing_worker_data_ends_run(args: list[str], runner: Runner) -> None:
     ended = runner.run(UNSEEDED, "--workers", "3", args=args)
-    assert ended.code == 0, ended.err
-    warnings = [event["text"] for event in ended.events if event.get("kind") == "alarm"]
-    assert len(warnings) == len(args)
-    assert all("do not have the same data" in text and text in ended.err for text in warnings)
+    assert (ended.code, "do not have the same data" in ended.err) == ((3, True) if args else (0, False)), ended.err

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from paceline.protocol.replica_comparison import WARNING_START
+from paceline.protocol.replica_comparison import MESSAGE_START
 
 _collectors: list[list[str]] = []
 
@@ -24,7 +24,7 @@ def expected() -> Iterator[list[str]]:
 
 
 def fail_if_unexpected(output: str) -> None:
-    found = re.findall(f"{WARNING_START}: .*", output)
+    found = re.findall(f"{MESSAGE_START}: .*", output)
     if _collectors:
         _collectors[-1] += found
     else:

@@ -1,7 +1,7 @@
-"""Reports the order of a loader's data, so that the launcher can warn if each worker has shuffled it differently.
+"""Reports the order of a loader's data, so that the run ends if each worker has shuffled it differently.
 
-Only equal rows in a different order cause a warning. Workers may legitimately hold different values, such as caches or
-negative samples.
+That takes a generator without a seed, or random numbers that only some workers draw. Only equal rows in a different
+order count: workers may rightly hold different values, such as caches or negative samples.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from paceline.core.advice.check_events import Check
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.data_summary import checksum_of_row, column_checksums, find_dataset_columns
 from paceline.core.data.loader_wrapper import is_data_loader
-from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.params.c_calls import view_as_array
 from paceline.protocol.data_changes import RowChecksums
 
@@ -90,31 +89,7 @@ def _dataset_columns(loader: Any) -> Iterator[tuple[str, Any]]:
     if not is_data_loader(loader):
         yield from [("loader", loader)] if isinstance(loader, list) else find_dataset_columns(loader, "loader")
         return
-    dataset = loader.dataset
-    columns = list(find_dataset_columns(dataset, "dataset"))
-    yield from columns
-    variables: dict[str, Any] = {}
-    # The samples are plain indices, which the script may look up in a permutation.
-    if any(_is_arange(column) for _, column in columns):
-        for scope in user_scopes_on_stack().values():
-            unread = scope.variable_liveness.dead_in_loop_body
-            variables |= {
-                name: value for name, value in scope.read_variables().items() if scope.frame and name not in unread
-            }
-    if code := getattr(getitem := getattr(type(dataset), "__getitem__", None), "__code__", None):
-        variables |= {name: getitem.__globals__.get(name) for name in code.co_names}  # type: ignore[union-attr]
-    for name, value in variables.items():
-        with suppress(Exception):  # ``len`` fails for a scalar, or for a data set without a length
-            if isinstance(value, torch.Tensor | np.ndarray | list) and len(value) == len(dataset):
-                yield name, value
-
-
-def _is_arange(column: Any) -> bool:
-    if isinstance(column, torch.Tensor) and column.numel() != len(column):
-        return False
-    with suppress(Exception):  # the comparison may fail if the rows are not numbers
-        return all(bool(column[row] == row) for row in (0, 1, len(column) - 1))
-    return False
+    yield from find_dataset_columns(loader.dataset, "dataset")
 
 
 def _is_small_enough_to_hash(column: Any) -> bool:

@@ -107,6 +107,8 @@ class ScriptState:
         # On torch's process groups, a rank's shards take the place of its optimizers' local state. The owner sets
         # ``shards`` in ``snapshot_for_checkpoint``, and reads them after ``load_state``.
         self.shards: dict[str, Any] | None = None
+        # True while the only sums are those of ``ReduceLROnPlateau.step``, whose results the script does not see.
+        self.has_only_scheduler_sums = False
         # The states of the worker's own random stream, while the shared one is active (``epochs/random_streams.py``).
         self.idle_rng_states: dict[str, Any] | None = None
 

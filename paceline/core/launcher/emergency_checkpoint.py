@@ -1,7 +1,7 @@
 """Saves a checkpoint before a run fails.
 
-If a worker is lost, the other workers save the checkpoint. If a script raises an exception, the worker that runs it
-saves the checkpoint.
+If a worker is lost, or the workers differ, all remaining workers save the checkpoint. If a script raises an exception,
+the worker that runs it saves the checkpoint.
 """
 
 from __future__ import annotations
@@ -24,33 +24,32 @@ if TYPE_CHECKING:
 
 
 class EmergencyCheckpoint:
-    """In the launcher, makes the remaining workers save a checkpoint when the loss of a worker ends the run."""
+    """In the launcher, makes the remaining workers save a checkpoint before the run fails."""
 
     def __init__(self, job: Job, run_state: RunState, processes: RunProcesses) -> None:
         self._job = job
         self._run_state = run_state
         self._processes = processes
-        self._is_saving = False  # True while workers save the checkpoint
+        self.is_saving = False  # True while workers save the checkpoint
 
     def try_start_after_worker_loss(self, role: str, failure: messages.ProcessFailed, trained_s: float) -> bool:
         """Makes the other workers finish their step, save a checkpoint and end, as after SIGTERM. Returns False if the
         run must end at once: no other worker is alive, or this failure keeps the others from continuing."""
         is_lost = issubclass(errors.error_class_by_name(failure.error_class), errors.WorkersLost | errors.Poisoned)
-        if (
-            role != "worker"
-            or not is_lost
-            or not self._has_live_workers
-            or not is_worth_saving_on_error(self._job, trained_s)
-        ):
+        return role == "worker" and is_lost and self.try_start(trained_s)
+
+    def try_start(self, trained_s: float) -> bool:
+        """Makes the workers stop with a checkpoint. Returns False if none is alive, or none is worth saving."""
+        if not (self._has_live_workers and is_worth_saving_on_error(self._job, trained_s)):
             return False
-        self._is_saving = True
+        self.is_saving = True
         self._run_state.set_interrupt(signal.SIGTERM)
         return True
 
     def has_just_finished(self) -> bool:
         """Returns True exactly once: when all workers have exited after being asked to save the last checkpoint."""
-        has_ended = self._is_saving and not self._has_live_workers
-        self._is_saving = self._is_saving and not has_ended
+        has_ended = self.is_saving and not self._has_live_workers
+        self.is_saving = self.is_saving and not has_ended
         return has_ended
 
     @property

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.interpreter.iterator_positions import iterator_position, set_iterator_position
 from paceline.core.interpreter.loop_counters import find_early_stopping_variables, find_exit_variables
 from paceline.core.interpreter.loop_positions import find_epoch_counters
@@ -25,7 +26,10 @@ _MIN_SKIPPED_EPOCHS = 8  # fewer epochs than this are quick enough to replay
 
 
 class EpochSkipper:
-    def __init__(self, loop_calls: LoopCalls, variables: VariableTracker, *, saves_time: bool) -> None:
+    def __init__(
+        self, loop_calls: LoopCalls, variables: VariableTracker, script_state: ScriptState, *, saves_time: bool
+    ) -> None:
+        self._script_state = script_state
         self._has_remote_workers = saves_time
         self._may_stop_early = False
         self._loop_calls = loop_calls
@@ -43,7 +47,10 @@ class EpochSkipper:
         self._call_counts = self._loop_calls.count_finished_calls() if has_exit or self._saves_time else None
         # If the script calls ``run.sum``, assume that it decides to stop from those sums. A replay reproduces them, so
         # it cannot stop too early.
-        self._may_stop_early = has_exit and self._call_counts is not None and not self._call_counts[0]
+        self._may_stop_early = has_exit and self._call_counts is not None and not self._uses_sums(self._call_counts[0])
+
+    def _uses_sums(self, sum_history_bytes: int) -> bool:
+        return sum_history_bytes > 0 and not self._script_state.has_only_scheduler_sums
 
     def record_outermost_loop(self, loader: int, epoch: int) -> None:
         self._last_loader_and_epoch = loader, epoch
@@ -58,7 +65,9 @@ class EpochSkipper:
     def prevent_early_stop(self) -> None:
         """Makes the script forget the evaluations of replayed epochs, which all see the latest weights, and so never
         improve. A snapshot restores the true values later. A script with ``run.sum`` gets the recorded sums instead."""
-        if (names := find_early_stopping_variables()) and not self._loop_calls.count_finished_calls()[0]:
+        if (names := find_early_stopping_variables()) and not self._uses_sums(
+            self._loop_calls.count_finished_calls()[0]
+        ):
             self._variable_tracker.reset_numbers(names)
 
     def is_due(self, loader: int) -> bool:

@@ -113,7 +113,10 @@ class ScriptVariables(VariableHooks):
         self._epoch_skipper: EpochSkipper | None = None
         if not (runtime.job.batches_per_step or runtime.job.is_ddp_script):
             self._epoch_skipper = EpochSkipper(
-                runtime.loop_calls, self._saver.variables, saves_time=runtime.job.engine != "local"
+                runtime.loop_calls,
+                self._saver.variables,
+                runtime.script_state,
+                saves_time=runtime.job.engine != "local",
             )
             self._saver.describe_epoch_start = self._epoch_skipper.describe_epoch_start
         self._saver.is_only_worker = lambda: runtime.num_workers == 1 and not runtime.job.batches_per_step

@@ -54,6 +54,7 @@ class ReplicaCheck(Check):
         # Optimizer -> (the run's step count, the settings) before each of its first two steps since the last epoch.
         self._first_steps_by_index: dict[int, list[tuple[int, _Values]]] = {}
         self._step_before = 0
+        self._num_step_calls = 0
         self._stepping_thread_id = 0  # another thread that reads the loader ends the epoch before its last steps
         self._num_reports = 0  # of epochs
         self._is_epoch_skipped = False
@@ -80,6 +81,9 @@ class ReplicaCheck(Check):
         if (batches := self._sampler_by_loader.get(loader)) is not None and not is_nested:
             size = len(batches) * batches.batch_size if batches.drop_last else len(batches.sampler)
             self._planned_samples_by_loader[loader] = size
+
+    def on_step_call(self) -> None:
+        self._num_step_calls += 1
 
     def before_update(self, index: int) -> None:
         self._step_before = self._runtime.step_number
@@ -118,14 +122,17 @@ class ReplicaCheck(Check):
         # while it computed its first batch, so its settings are compared from its second step on.
         is_partial = self._num_reports == 1 and self._runtime.variable_calls.restart_reason
         values = self._weights(sorted(first_steps)) | {"settings": {}, "schedulers": {}}
+        constant_names = list[str]()
         for index, ((step, settings), *second_step) in first_steps.items():
+            later = second_step[0][1].items() & self._format_hyperparameters(index).items() if second_step else set()
+            constant = dict(settings.items() & later)
             # Not simply today's settings: a script may set them before each step, and a worker may lack the last one.
             if self._has_same_steps and not is_partial:
                 values["settings"] |= {f"{name} in step {step + 1}": value for name, value in settings.items()}
-            elif second_step and not self._has_same_steps:
-                values["settings"] |= (
-                    settings.items() & second_step[0][1].items() & self._format_hyperparameters(index).items()
-                )
+                constant_names += [f"{name} in step {step + 1}" for name in constant]
+            elif not self._has_same_steps:
+                values["settings"] |= constant
+                constant_names += constant
             # A scheduler follows the run only after two batches in a row, and until training has ended.
             values["schedulers"] |= {
                 f"the count of the {type(each).__name__} of optimizer {index}": _describe(
@@ -134,7 +141,8 @@ class ReplicaCheck(Check):
                 for each in find_schedulers([self._optimizers[index]])[-1:]  # the script may have discarded the others
                 if second_step and self._has_same_epochs and not self._runtime.finished
             }
-        self._report(position, values, loader, None if is_partial else self._planned_samples_by_loader.get(loader))
+        planned = None if is_partial else self._planned_samples_by_loader.get(loader)
+        self._report(position, values, loader, planned, constant_names)
         self._cost_s = time.thread_time() - start_s
 
     def before_exit(self) -> None:
@@ -149,13 +157,20 @@ class ReplicaCheck(Check):
             self._report("at the script's end", {"weights": _group_hashes(hashes)})
 
     def _report(
-        self, position: str, values: dict[ReplicaKind, _Values], loader: int | None = None, planned: int | None = None
+        self,
+        position: str,
+        values: dict[ReplicaKind, _Values],
+        loader: int | None = None,
+        planned: int | None = None,
+        constant_names: Iterable[str] = (),
     ) -> None:
         limited = {
             kind: {name[-MAX_REPLICA_TEXT:]: text for name, text in islice(items.items(), MAX_REPLICA_VALUES)}
             for kind, items in values.items()
         }
-        self._runtime.report_replica_state(ReplicaState(position, limited, loader, planned))
+        constant = [name[-MAX_REPLICA_TEXT:] for name in islice(constant_names, MAX_REPLICA_VALUES)]
+        state = ReplicaState(position, limited, loader, planned, self._num_step_calls, constant)
+        self._runtime.report_replica_state(state)
 
     # --- the values ---
 

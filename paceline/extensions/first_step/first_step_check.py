@@ -50,7 +50,7 @@ from paceline.extensions.first_step.half_batches import (
     SampleSelection,
     has_unequal_sample_lengths,
 )
-from paceline.extensions.first_step.warning_texts import build_warning_text
+from paceline.extensions.first_step.warning_texts import FIXED_DIVISOR, WarningText, build_warning_text
 from paceline.paces import Sync
 from paceline.protocol.batch_split import BatchSplit
 
@@ -165,11 +165,15 @@ class FirstStepCheck:
         self.has_compared_gradients = True
         self._attempts_remaining = _MAX_ATTEMPTS
         self._epochs_at_last_check = self._worker_progress.num_finished_epochs
-        if warning_text.what and self._worker.job.check_first_step == "error":
+        job = self._worker.job
+        # The other differences occur under torchrun too. This one is due to the options that change the batch sizes.
+        is_due_to_options = warning_text.what == FIXED_DIVISOR and (
+            job.split_batches or (job.balance and not job.auto_split)
+        )
+        if (warning_text.what and job.check_first_step == "error") or (is_due_to_options and not job.allow_changes):
             raise ConfigError(warning_text.what, why=warning_text.why, fix=warning_text.fix)
         if warning_text.what:
-            self.has_warned = True
-            self._notify_user(format_warning(warning_text.what, why=warning_text.why, fix=warning_text.fix), "alarm")
+            self._warn(warning_text)
         verdict = "differs from one process" if warning_text.what else "matches one process"
         self._notify_user(f"first step {verdict}, compared in {self._last_check_duration_s:.1f} s", "compared")
 
@@ -182,15 +186,13 @@ class FirstStepCheck:
         self._epochs_at_last_check = epochs
         self._attempts_remaining = max(self._attempts_remaining - 1, 0) if result.skip_reason else _MAX_ATTEMPTS
         if warning_text.what:
-            self.has_warned = True
-            self._notify_user(
-                format_warning(
-                    f"in epoch {epochs + 1}, {warning_text.what}", why=warning_text.why, fix=warning_text.fix
-                ),
-                "alarm",
-            )
+            self._warn(warning_text, f"in epoch {epochs + 1}, ")
         elif result.skip_reason:
             self.report_skipped_recheck(epochs, result.skip_reason)
+
+    def _warn(self, text: WarningText, prefix: str = "") -> None:
+        self.has_warned = True
+        self._notify_user(format_warning(prefix + text.what, why=text.why, fix=text.fix), "alarm")
 
     def report_skipped_recheck(self, epochs: int, why: str) -> None:
         """Tells the user, once, that a repeated check could not be run."""

@@ -6,6 +6,7 @@ import msgspec
 
 from paceline.extensions.first_step.gradient_sketches import WholeVsHalvesComparison
 
+FIXED_DIVISOR = "the loss is divided by a fixed batch size, but workers get batches of other sizes"
 _USE_MEAN_FIX = "loss / len(inputs), which is a mean; or multiply SGD's learning rate by {}"
 _PER_SAMPLE_LOSS_FIX = 'the loss of each sample (reduction="none"), then .mean(); or run.wrap(loader, count=...)'
 _CLIP_FIX = "torch.nn.utils.clip_grad_norm_(model.parameters(), ...), which clips the average of {}"
@@ -99,9 +100,8 @@ def _multi_worker_warning(
                 _USE_MEAN_FIX.format("the number of workers"),
             )
         case "divisor":
-            what = "the loss is divided by a fixed batch size, but workers get batches of other sizes"
             why = "with --split-batches or --balance, a worker's batch does not have the loader's batch_size"
-            return WarningText(what, why, "divide by the size of the batch at hand: loss / len(inputs)")
+            return WarningText(FIXED_DIVISOR, why, "divide by the size of the batch at hand: loss / len(inputs)")
         case "weights":
             halves = " to ".join(
                 f"{100 * weight / sum(relation.fitted_half_batch_weights):.0f}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from functools import partial
 from itertools import permutations
 from typing import Any
 
@@ -23,9 +24,9 @@ def samples(epoch: int, count: int, planned: int | None = 10) -> ReplicaState:
 
 def compare(*reports: tuple[int, ReplicaState]) -> list[str]:
     comparison = ReplicaComparison()
-    warnings = [text for rank, state in reports for text in comparison.add_report(rank, state)]
+    texts = [each.what for rank, state in reports for each in comparison.add_report(rank, state)]
     differences = list(comparison.difference_by_kind.values())
-    assert [text.splitlines()[0] for text in warnings] == [f"warning: the replicas differ: {d}" for d in differences]
+    assert texts == [f"the replicas differ: {d}" for d in differences]
     return differences
 
 
@@ -99,3 +100,17 @@ def test_memory_does_not_grow_with_epochs_and_hardly_with_workers() -> None:
 def test_decoder_refuses_report_beyond_limits(values: Any) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(msgspec.msgpack.encode(ReplicaState("", values)), type=ReplicaState)
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "constant", "count", "may_be_right"),
+    [(8, [], "1", False), (7, [], "1", True), (7, ["lr"], "1", False), (7, ["lr"], "2", True)],
+)
+def test_different_rates_may_be_right_only_if_counts_explain_them(
+    num_steps: int, constant: list[str], count: str, may_be_right: bool
+) -> None:
+    comparison = ReplicaComparison()
+    state = partial(ReplicaState, "after epoch 2", constant_settings=constant)
+    comparison.add_report(0, state({"settings": {"lr": "0.1"}, "schedulers": {"count": "1"}}, num_own_steps=8))
+    second = state({"settings": {"lr": "0.2"}, "schedulers": {"count": count}}, num_own_steps=num_steps)
+    assert comparison.add_report(1, second)[0].may_be_right == may_be_right

@@ -1,9 +1,10 @@
-"""Warnings of recurrent states that are carried from batch to batch."""
+"""Claims about recurrent states that are carried from batch to batch."""
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Iterable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -11,7 +12,8 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.core.advice.order_and_rnn_checks import warn_on_carried_rnn_state
+from paceline.core.advice.rnn_state_check import may_read_in_order, refuse_carried_rnn_state
+from paceline.errors import ConfigError
 from tests.support.jobs.driver import run_job
 
 WINDOWS = torch.randn(8, 5, 3, 1, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -54,15 +56,16 @@ def test_block_assignment_keeps_recurrent_state_consecutive() -> None:
 
 
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
-@pytest.mark.parametrize(("carries", "says"), [("to the next batch", 1), ("within a batch", 0)])
-def test_carried_recurrent_state_warns_once(kind: type[nn.RNNBase], carries: str, says: int) -> None:
-    model, notices = Forecaster(kind), []
+@pytest.mark.parametrize("case", ["carried", "shuffled", "reset"])
+def test_state_is_refused_only_if_carried_between_ordered_batches(kind: type[nn.RNNBase], case: str) -> None:
+    model = Forecaster(kind)
+    loader = DataLoader(TensorDataset(WINDOWS[:3]), batch_size=None, shuffle=case == "shuffled")
     batches = 0
-    warn_on_carried_rnn_state(model, lambda: batches, notices.append)
-    for window in WINDOWS[:3]:
-        batches += 1
-        if carries == "within a batch":
-            model.state = None
-        model(window)
-        model(window)
-    assert len(notices) == says
+    refuse_carried_rnn_state(model, lambda: batches, lambda: not may_read_in_order(loader))
+    with pytest.raises(ConfigError, match="other workers have the batches") if case == "carried" else nullcontext():
+        for (window,) in loader:
+            batches += 1
+            if case == "reset":
+                model.state = None
+            model(window)
+            model(window)

@@ -7,65 +7,14 @@ import os
 import pytest
 
 from paceline.core.advice.cross_worker_checks import CrossWorkerChecks
-from paceline.core.steps.metric_rows import StepMetricsRow
 from paceline.protocol.messages import (
     FileWriteStarted,
     GradientFingerprint,
     ProcessFailed,
     ScriptFinished,
     SharedSampleGradient,
-    StepMetrics,
     TorchFileSaved,
-    WeightsLoaded,
 )
-
-
-def steps_in_epochs(*epochs: int) -> StepMetrics:
-    return StepMetrics(b"".join(StepMetricsRow(epoch=epoch).pack() for epoch in epochs))
-
-
-def test_extra_epochs_on_one_worker_warn_once() -> None:
-    checks = CrossWorkerChecks()
-    warnings = [
-        checks.warning_for_message(0, steps_in_epochs(1, 2)),
-        checks.warning_for_message(1, steps_in_epochs(1)),
-        checks.warning_for_message(1, ScriptFinished()),
-    ]
-    assert warnings == [""] * 3
-    assert checks.warning_for_message(0, steps_in_epochs(2)).startswith(
-        "warning: worker 1 stopped after epoch 1, and worker 0 trains on"
-    )
-    assert checks.warning_for_message(0, steps_in_epochs(3)) == ""
-
-
-def test_finishing_interrupted_epoch_does_not_warn() -> None:
-    checks = CrossWorkerChecks()
-    warnings = [
-        checks.warning_for_message(1, steps_in_epochs(3)),
-        checks.warning_for_message(1, ScriptFinished()),
-        checks.warning_for_message(0, steps_in_epochs(2, 3)),
-    ]
-    assert warnings == [""] * 3
-
-
-def test_different_loaded_weights_are_reported_once() -> None:
-    checks = CrossWorkerChecks()
-    assert checks.warning_for_message(1, WeightsLoaded(7, 1, 111, "train.py:52")) == ""
-    assert checks.warning_for_message(2, WeightsLoaded(7, 1, 111, "train.py:52")) == ""
-    warning = checks.warning_for_message(0, WeightsLoaded(7, 1, 222, "train.py:52"))
-    assert warning.startswith("warning: workers 0 and 1 load different weights into the model at train.py:52")
-    assert checks.warning_for_message(0, WeightsLoaded(7, 2, 222, "train.py:52")) == ""
-    assert checks.warning_for_message(1, WeightsLoaded(7, 2, 111, "train.py:52")) == ""
-
-
-def test_weights_from_different_loads_are_not_compared() -> None:
-    checks = CrossWorkerChecks()
-    given = [
-        WeightsLoaded(7, 1, 1, "train.py:52"),
-        WeightsLoaded(7, 2, 2, "train.py:52"),
-        WeightsLoaded(8, 1, 3, "train.py:60"),
-    ]
-    assert [checks.warning_for_message(rank, loads) for rank in (0, 1) for loads in given] == [""] * 6
 
 
 def test_identical_gradients_are_reported() -> None:

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from paceline.core.advice.cross_worker_checks import CrossWorkerChecks
+from paceline.core.advice.script_comparison import ScriptComparison
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.protocol.messages import DataFingerprint
 from tests.support.jobs.driver import local_runtime, run_job
@@ -29,7 +29,7 @@ class ShuffledStream(IterableDataset[Any]):
 
 def launcher_warning(make: Callable[[int], Any], monkeypatch: Any) -> str:
     """What the launcher says of the marks that two workers send."""
-    checks, texts = CrossWorkerChecks(), []
+    checks, texts = ScriptComparison(lambda _: False, {}), []
 
     def body(run: Any) -> None:
         channel = local_runtime(run).context.channel
@@ -37,7 +37,8 @@ def launcher_warning(make: Callable[[int], Any], monkeypatch: Any) -> str:
 
         def record_message(message: Any, *rest: Any) -> None:
             if isinstance(message, DataFingerprint):
-                texts.append(checks.warning_for_message(run.rank, message))
+                difference = checks.add_report(run.rank, message)
+                texts.append(difference.as_warning() if difference else "")
             send(message, *rest)
 
         monkeypatch.setattr(channel, "send", record_message)
