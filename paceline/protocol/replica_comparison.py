@@ -96,7 +96,7 @@ def _may_be_right(kind: str, first: ReplicaState, second: ReplicaState) -> bool:
     script's update of a moving average, of a scheduler, and of a count from which the script computes its rate."""
     if kind != "settings":
         return kind in ("frozen weights", "schedulers")
-    if first.num_own_steps == second.num_own_steps:
+    if first.num_own_steps is not None and first.num_own_steps == second.num_own_steps:
         return False
     settings, other_settings = first.values_by_kind["settings"], second.values_by_kind["settings"]
     constant = set(first.constant_settings).intersection(second.constant_settings)

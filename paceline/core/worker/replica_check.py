@@ -169,7 +169,8 @@ class ReplicaCheck(Check):
             for kind, items in values.items()
         }
         constant = [name[-MAX_REPLICA_TEXT:] for name in islice(constant_names, MAX_REPLICA_VALUES)]
-        state = ReplicaState(position, limited, loader, planned, self._num_step_calls, constant)
+        num_own_steps = None if self._runtime.variable_calls.restart_reason else self._num_step_calls
+        state = ReplicaState(position, limited, loader, planned, num_own_steps, constant)
         self._runtime.report_replica_state(state)
 
     # --- the values ---
