@@ -98,7 +98,8 @@ def _may_be_right(kind: str, first: ReplicaState, second: ReplicaState) -> bool:
         return kind in ("frozen weights", "schedulers")
     if first.num_own_steps is not None and first.num_own_steps == second.num_own_steps:
         return False
-    settings, other_settings = first.values_by_kind["settings"], second.values_by_kind["settings"]
+    settings = first.values_by_kind["settings"]
+    other_settings = second.values_by_kind["settings"]
     constant = set(first.constant_settings).intersection(second.constant_settings)
     is_constant = any(settings.get(name) != other_settings.get(name) for name in constant)
     counts = (each.values_by_kind.get("schedulers", {}) for each in (first, second))

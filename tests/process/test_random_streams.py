@@ -78,7 +78,7 @@ def test_script_without_loader_draws_own_batches_after_first_step(runner: Runner
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_resumed_run_of_release_keeps_its_random_numbers(release: Release, runner: Runner) -> None:
+def test_resumed_run_of_release_keeps_random_numbers(release: Release, runner: Runner) -> None:
     old = {"PYTHONPATH": str(release("0.8.0"))}
     assert runner.start_run(SCRIPT, **old).end().code == 0
     expected = read_results(runner)

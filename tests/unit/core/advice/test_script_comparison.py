@@ -31,7 +31,7 @@ def test_worker_that_trains_more_epochs_ends_run_once() -> None:
 
 
 @pytest.mark.parametrize("epochs", [(1, 1, 2, 2, 2, 2), (1, 2, 3, 4)], ids=["last epoch", "counted steps"])
-def test_worker_may_finish_last_epoch_or_its_count_of_steps(epochs: tuple[int, ...]) -> None:
+def test_worker_may_finish_last_epoch_or_counted_steps(epochs: tuple[int, ...]) -> None:
     assert not compare((0, steps_in_epochs(1, 1, 2, 2)), (0, ScriptFinished()), (1, steps_in_epochs(*epochs)))
 
 
