@@ -326,7 +326,7 @@ NEVER_WRAPPED = Patch(
 CARRIED_RNN_STATE = Patch(
     "torch.nn.modules.module:register_module_forward_hook",
     when="for the first batches of a wrapped model with an RNN, if workers take batches in turn",
-    why="the worker warns if the RNN carries its state from one batch to the next",
+    why="the run ends if the RNN carries its state from one batch to the next",
 )
 ISOLATED_COPY = Patch(
     "tempfile:tempdir",
