@@ -77,6 +77,8 @@ def _compare(rank: int, states: dict[int, ReplicaState]) -> Iterator[tuple[str, 
     Yields (kind, the other worker or -1, the difference or "")."""
     state = states[rank]
     for kind, values in state.values_by_kind.items():
+        if kind not in _WHY_AND_FIX_BY_KIND:
+            continue
         for peer, other in states.items():
             is_comparable = peer != rank and ("weights" not in kind or other.weights_version == state.weights_version)
             if is_comparable and values.keys() & other.values_by_kind.get(kind, {}).keys():
@@ -96,14 +98,15 @@ def _may_be_right(kind: str, first: ReplicaState, second: ReplicaState) -> bool:
     script's update of a moving average, of a scheduler, and of a count from which the script computes its rate."""
     if kind != "settings":
         return kind in ("frozen weights", "schedulers")
-    if first.num_own_steps is not None and first.num_own_steps == second.num_own_steps:
+    values = first.values_by_kind
+    other = second.values_by_kind
+    if "own steps" in values and values["own steps"] == other.get("own steps"):
         return False
-    settings = first.values_by_kind["settings"]
-    other_settings = second.values_by_kind["settings"]
-    constant = set(first.constant_settings).intersection(second.constant_settings)
-    is_constant = any(settings.get(name) != other_settings.get(name) for name in constant)
-    counts = (each.values_by_kind.get("schedulers", {}) for each in (first, second))
-    return not is_constant or bool(_describe_difference("schedulers", *counts))
+    has_other_constant = _describe_difference(
+        kind, values.get("constant settings", {}), other.get("constant settings", {})
+    )
+    has_other_count = _describe_difference(kind, values.get("schedulers", {}), other.get("schedulers", {}))
+    return bool(has_other_count or not has_other_constant)
 
 
 def _describe_difference(kind: str, first: dict[str, str], second: dict[str, str]) -> str:

@@ -121,18 +121,17 @@ class ReplicaCheck(Check):
         # A restarted script does not know its predecessor's samples in this epoch. And the others may have stepped
         # while it computed its first batch, so its settings are compared from its second step on.
         is_partial = self._num_reports == 1 and self._runtime.variable_calls.restart_reason
-        values = self._weights(sorted(first_steps)) | {"settings": {}, "schedulers": {}}
-        constant_names = list[str]()
+        values = self._weights(sorted(first_steps)) | {"settings": {}, "schedulers": {}, "constant settings": {}}
         for index, ((step, settings), *second_step) in first_steps.items():
             later = second_step[0][1].items() & self._format_hyperparameters(index).items() if second_step else set()
             constant = dict(settings.items() & later)
             # Not simply today's settings: a script may set them before each step, and a worker may lack the last one.
             if self._has_same_steps and not is_partial:
                 values["settings"] |= {f"{name} in step {step + 1}": value for name, value in settings.items()}
-                constant_names += [f"{name} in step {step + 1}" for name in constant]
+                values["constant settings"] |= {f"{name} in step {step + 1}": value for name, value in constant.items()}
             elif not self._has_same_steps:
                 values["settings"] |= constant
-                constant_names += constant
+                values["constant settings"] |= constant
             # A scheduler follows the run only after two batches in a row, and until training has ended.
             values["schedulers"] |= {
                 f"the count of the {type(each).__name__} of optimizer {index}": _describe(
@@ -141,8 +140,7 @@ class ReplicaCheck(Check):
                 for each in find_schedulers([self._optimizers[index]])[-1:]  # the script may have discarded the others
                 if second_step and self._has_same_epochs and not self._runtime.finished
             }
-        planned = None if is_partial else self._planned_samples_by_loader.get(loader)
-        self._report(position, values, loader, planned, constant_names)
+        self._report(position, values, loader, None if is_partial else self._planned_samples_by_loader.get(loader))
         self._cost_s = time.thread_time() - start_s
 
     def before_exit(self) -> None:
@@ -157,21 +155,15 @@ class ReplicaCheck(Check):
             self._report("at the script's end", {"weights": _group_hashes(hashes)})
 
     def _report(
-        self,
-        position: str,
-        values: dict[ReplicaKind, _Values],
-        loader: int | None = None,
-        planned: int | None = None,
-        constant_names: Iterable[str] = (),
+        self, position: str, values: dict[ReplicaKind, _Values], loader: int | None = None, planned: int | None = None
     ) -> None:
+        if not self._runtime.variable_calls.restart_reason:
+            values["own steps"] = {"calls": str(self._num_step_calls)}
         limited = {
             kind: {name[-MAX_REPLICA_TEXT:]: text for name, text in islice(items.items(), MAX_REPLICA_VALUES)}
             for kind, items in values.items()
         }
-        constant = [name[-MAX_REPLICA_TEXT:] for name in islice(constant_names, MAX_REPLICA_VALUES)]
-        num_own_steps = None if self._runtime.variable_calls.restart_reason else self._num_step_calls
-        state = ReplicaState(position, limited, loader, planned, num_own_steps, constant)
-        self._runtime.report_replica_state(state)
+        self._runtime.report_replica_state(ReplicaState(position, limited, loader, planned))
 
     # --- the values ---
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tracemalloc
-from functools import partial
 from itertools import permutations
 from typing import Any
 
@@ -103,14 +102,23 @@ def test_decoder_refuses_report_beyond_limits(values: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("num_steps", "constant", "count", "may_be_right"),
-    [(8, [], "1", False), (7, [], "1", True), (7, ["lr"], "1", False), (7, ["lr"], "2", True)],
+    ("num_steps", "is_constant", "count", "may_be_right"),
+    [(8, False, 1, False), (7, False, 1, True), (7, True, 1, False), (7, True, 2, True)],
 )
 def test_different_rates_may_be_right_only_if_counts_explain_them(
-    num_steps: int, constant: list[str], count: str, may_be_right: bool
+    num_steps: int, is_constant: bool, count: int, may_be_right: bool
 ) -> None:
+    def report(rate: str, num_steps: int, count: int) -> ReplicaState:
+        return ReplicaState(
+            "after epoch 2",
+            {
+                "settings": {"lr": rate},
+                "schedulers": {"count": str(count)},
+                "constant settings": {"lr": rate} if is_constant else {},
+                "own steps": {"calls": str(num_steps)},
+            },
+        )
+
     comparison = ReplicaComparison()
-    state = partial(ReplicaState, "after epoch 2", constant_settings=constant)
-    comparison.add_report(0, state({"settings": {"lr": "0.1"}, "schedulers": {"count": "1"}}, num_own_steps=8))
-    second = state({"settings": {"lr": "0.2"}, "schedulers": {"count": count}}, num_own_steps=num_steps)
-    assert comparison.add_report(1, second)[0].may_be_right == may_be_right
+    comparison.add_report(0, report("0.1", 8, 1))
+    assert comparison.add_report(1, report("0.2", num_steps, count))[0].may_be_right == may_be_right
