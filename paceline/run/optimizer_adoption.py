@@ -143,7 +143,8 @@ class OptimizerAdopter:
         inner = {id(each) for outer in candidates for each in inner_optimizers(outer) if each is not outer}
         outermost = [each for each in candidates if id(each) not in inner]
         if len(outermost) > 1:
-            order = {each: index for index, each in enumerate(p for model in self._models for p in model.parameters())}
+            parameters: Iterable[Tensor] = (each for model in self._models for each in model.parameters())
+            order = {each: index for index, each in enumerate(parameters)}
             outermost.sort(key=lambda each: sorted(map(order.__getitem__, self._trained_parameters(each))))
         return outermost
 

@@ -141,7 +141,7 @@ class UpcomingSteps:
         """Returns the optimizers that the statements name, also within a list."""
         variables = frames[self.depth].f_globals | frame_locals(frames[self.depth])
         values = [_look_up(node, variables) for each in self.statements for node in ast.walk(each)]
-        items = (item for value in values for item in (value if type(value) in (list, tuple) else [value]))
+        items = (item for value in values for item in (value if isinstance(value, list | tuple) else [value]))
         return [item for item in items if isinstance(item, torch.optim.Optimizer)]
 
 
