@@ -21,7 +21,7 @@ from paceline.extensions.first_step.batch_split_check import BatchSplitCheck
 from paceline.extensions.first_step.gradient_checks import GradientCheckExtension
 from paceline.extensions.first_step.input_reporter import create_input_reporters
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
-from paceline.run.gradient_averaging import GradientAverager
+from paceline.run.gradient_averaging import ScriptGradientAverager
 
 if TYPE_CHECKING:
     from paceline.extensions.columns.party_clients import WorkerPartyClients
@@ -46,7 +46,7 @@ class ExtensionRegistry:
         worker.extensions.append(GradientCheckExtension(worker, models, notify_user))
         job = worker.job
         if job.pace.averages_gradients and job.stages == 1 and not (job.batches_per_step or job.parties):
-            worker.extensions.append(GradientAverager(worker))
+            worker.extensions.append(ScriptGradientAverager(worker))
         if job.is_trial:
             from paceline.run.trial_meter import TrialMeter
 

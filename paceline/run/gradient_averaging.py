@@ -25,7 +25,7 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 from torch.nn.utils import clip_grad
 
 from paceline.core.exchange.gradient_average import AverageReader, LocalAverageReader
-from paceline.core.interpreter import gradient_reads
+from paceline.core.interpreter import gradient_uses
 from paceline.core.interpreter.stack_frames import is_user_code
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.params.step_collectives import stepping_class_name
@@ -39,21 +39,21 @@ from paceline.protocol.messages import NOTE_ONCE
 
 _CallStack = tuple[tuple[CodeType, int], ...]
 
-_averager_by_thread = WeakValueDictionary[int, "GradientAverager"]()  # tests run several workers in one process
+_averager_by_thread = WeakValueDictionary[int, "ScriptGradientAverager"]()  # tests run several workers in one process
 _original_grad: Any = Tensor.grad
 _original_clip_by_value = undecorated(clip_grad.clip_grad_value_)
 
 
-class GradientAverager(Extension):
+class ScriptGradientAverager(Extension):
     """For sync mode, if the workers have the whole model, and a step has one gradient of each."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._reader = _make_reader(worker)
         self._pid = os.getpid()
-        self._reads = list[gradient_reads.GradientRead]()
+        self._reads = list[gradient_uses.GradientRead]()
         self._is_step_read_by_stack: dict[_CallStack, bool] = {}
-        self._upcoming_steps_by_stack: dict[_CallStack, gradient_reads.UpcomingSteps | None] = {}
+        self._upcoming_steps_by_stack: dict[_CallStack, gradient_uses.UpcomingSteps | None] = {}
         self.num_backward_passes = 0  # counted from the first average on
         # ``id`` of a parameter -> ``_version`` when its gradient was last averaged.
         self._version_at_average: dict[int, tuple[int, int]] = {}
@@ -63,7 +63,7 @@ class GradientAverager(Extension):
     def prepare_optimizer(self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]) -> None:
         _averager_by_thread[threading.get_ident()] = self
         patch_list.AVERAGED_GRADIENTS.replace_undecorated("clip_grad_value_", _clip_grad_value_)
-        self._reads = sorted((each for each in gradient_reads.find_reads_in_source() if each.needs_values), key=str)
+        self._reads = sorted((each for each in gradient_uses.find_reads_in_source() if each.needs_values), key=str)
         if self._reads:
             grad = property(_get_grad, _original_grad.__set__, _original_grad.__delete__)
             patch_list.AVERAGED_GRADIENTS.replace("grad", grad)
@@ -83,9 +83,9 @@ class GradientAverager(Extension):
             return
         frames = _list_user_frames(frame)
         stack = tuple((each.f_code, each.f_lineno) for each in frames)
-        read = gradient_reads.GradientRead(frame.f_code.co_filename, frame.f_lineno)
+        read = gradient_uses.GradientRead(frame.f_code.co_filename, frame.f_lineno)
         if stack not in self._upcoming_steps_by_stack:
-            steps = gradient_reads.find_upcoming_steps(frames) if read.needs_values else None
+            steps = gradient_uses.find_upcoming_steps(frames) if read.needs_values else None
             self._upcoming_steps_by_stack[stack] = steps
         # An optimizer that is not about to step must not begin an exchange, which other workers would wait for.
         if (steps := self._upcoming_steps_by_stack[stack]) is not None and any(
@@ -126,7 +126,7 @@ class GradientAverager(Extension):
         frames = _list_user_frames(sys._getframe())
         stack = tuple((each.f_code, each.f_lineno) for each in frames)
         if stack not in self._is_step_read_by_stack:
-            read = gradient_reads.find_read_after(frames, self._reads)
+            read = gradient_uses.find_read_after(frames, self._reads)
             self._is_step_read_by_stack[stack] = read is not None
             if read is not None:
                 self._notify_user(read)

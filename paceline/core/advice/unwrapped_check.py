@@ -115,9 +115,6 @@ class UnwrappedCheck:
         self._issued_warnings.update(new_warnings)
         return new_warnings
 
-    def unwrapped_optimizer_warnings(self, dist_optimizers: Sequence[Any]) -> list[str]:
-        return []
-
     def _shard_only_loop_warnings(self, progress: WorkerProgress, active_loaders: Collection[int]) -> list[str]:
         """Returns a warning if, before this step, the script has looped over its shard of the training data without
         training, and has not summed the results over the workers."""

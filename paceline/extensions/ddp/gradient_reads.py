@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.core.interpreter.gradient_reads import find_reads_in_source, line_reads_gradient
+from paceline.core.interpreter.gradient_uses import find_reads_in_source, line_reads_gradient
 from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_paceline_file
 from paceline.errors import format_warning

@@ -6,7 +6,7 @@ import pytest
 
 SCRIPT = """
 import torch
-from paceline.core.interpreter.gradient_reads import find_reads_in_source
+from paceline.core.interpreter.gradient_uses import find_reads_in_source
 class Any({base}):
     def {method}(self, p):
         return {value}

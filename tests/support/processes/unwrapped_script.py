@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 
+torch.manual_seed(0)
 model = torch.nn.Linear(2, 1)
 frozen = torch.nn.Linear(2, 1).requires_grad_(False)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
