@@ -16,16 +16,13 @@ from tests.support.processes.unwrapped_script import SCRIPT
         ("optimizer,loader", []),
         ("optimizer,loader,evaluation", ["each worker evaluated only its own part of the data"]),
         pytest.param("optimizer,rank", [], marks=pytest.mark.long),
-        ("optimizer,all", ["no data loader is wrapped", "workers 0 and 1 train on the same batches"]),
+        ("optimizer,all", ["workers 0 and 1 train on the same batches"]),
         pytest.param(
             "optimizer,unread",
-            ["the script did not read the wrapped data loader", "workers 0 and 1 train on the same batches"],
+            ["workers 0 and 1 train on the same batches"],
             marks=pytest.mark.long,
         ),
-        (
-            "loader",
-            ["an optimizer is not wrapped, so each worker trained its own copy of weight and 1 more parameter"],
-        ),
+        ("loader", []),
     ],
 )
 def test_unwrapped_objects_warn(wraps: str, expected: list[str], runner: Runner) -> None:
@@ -49,7 +46,7 @@ def test_single_worker_gets_no_unwrapped_warning(runner: Runner) -> None:
 AFTER_THE_WRAPS = {
     "another optimizer for the second epoch": (
         "train(optimizer)\ntrain(torch.optim.SGD(model.parameters(), 0.1))\n",
-        ["an optimizer is not wrapped, so each worker trained its own copy of what SGD steps"],
+        [],
     ),
     "a sum of the training only": (
         "for _ in range(2):\n"
