@@ -270,7 +270,7 @@ def test_weights_loaded_for_evaluation_and_put_back_change_nothing(pace, places)
         for step in range(6):
             take_step(model, optimizer, run.rank, step)
             if step in evaluated_steps:
-                own = deepcopy(model.state_dict())
+                own = deepcopy(dict(model.named_parameters()))  # state_dict() would end the period
                 model.load_state_dict(make_model().state_dict())
                 model.load_state_dict(own)
         run.barrier()
