@@ -76,3 +76,24 @@ def test_replaced_worker_trains_the_same_model(switch: str, runner: Runner) -> N
     assert (runner.cwd / "killed").exists()
     assert read_result(ended) == pytest.approx(read_result(runner.python("train.py", "8", "-1", switch)), abs=0.1)
     assert "replicas differ" not in ended.err
+
+
+UPDATES_BY_HAND = """
+import torch
+
+import paceline
+
+model, loader = paceline.wrap(torch.nn.Linear(2, 1), torch.utils.data.DataLoader(torch.randn(16, 2), 2))
+for x in loader:
+    model.zero_grad()
+    model(x).square().mean().backward()
+    for parameter in model.parameters():
+        parameter.data -= 0.1 * parameter.grad
+"""
+
+
+@pytest.mark.long
+@pytest.mark.replicas_may_differ
+def test_updates_without_optimizer_end_run(runner: Runner) -> None:
+    ended = runner.run(UPDATES_BY_HAND, "--workers", "2")
+    assert (ended.code, "replicas differ" in ended.err) == (3, True), ended.err

@@ -148,7 +148,7 @@ class ReplicaCheck(Check):
         merge an adapter. If the run has no step, reports them anyway: the script may have stepped unnoticed."""
         has_no_step = not (self._runtime.step_number or self._runtime.finished)
         if has_no_step or (self._job.pace.is_synchronous and self._step_before and self._job.codec == "none"):
-            hashes: _Values = {}
+            hashes = self._hash_tensors(self._manually_trained_parameters())
             for index, each in enumerate(self._optimizers):
                 own = self._hash_trained(index, each.parameters)
                 hashes |= own if has_no_step or own == self._hash_trained(index, each.replica.shared_parameters) else {}
@@ -190,6 +190,13 @@ class ReplicaCheck(Check):
         return self._hash_tensors(
             {e.name + f" of optimizer {index}" * (index > 0): each for e, each in pairs if not e.sparse_row_length}
         )
+
+    def _manually_trained_parameters(self) -> dict[str, Tensor]:
+        """Returns those with a gradient, in a script without a wrapped optimizer or a store."""
+        check = self._runtime.unwrapped_check
+        if self._optimizers or check is None or check.has_called_run_store:
+            return {}
+        return {name: each for name, each in self._frozen_parameters().items() if each.grad is not None}
 
     def _frozen_parameters(self) -> dict[str, Tensor]:
         """Returns the wrapped models' parameters that no wrapped optimizer trains."""
