@@ -248,6 +248,7 @@ KIND_BY_SUBKIND = {
     "server_replaced": "died",
     "failed_start": "died",  # the script has failed in a new worker, and the run continues without it
     "failed_after_move": "died",  # the script has failed on the machine to which its rank has moved
+    "different_inputs": "died",  # a machine has other inputs than the first one, and leaves the run
     "unwrapped": "warning",  # the script never called run.wrap
     "not_compared": "compared",  # the check of the first step was skipped
     "standby": "machine",  # names the machine that would take over, and the command that watches the run there

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
-from paceline.errors import format_names, format_warning
+from paceline.errors import UsageError, format_names
 
 EncodedVariables: TypeAlias = dict[str, bytes]  # for another machine; a value need not be UTF-8
 
@@ -62,12 +62,14 @@ def environment_with(variables: Mapping[str, bytes]) -> dict[str, str]:
     return environment
 
 
-def missing_variable_warnings(items: Iterable[str]) -> list[str]:
-    if not (names := missing_names(items)):
-        return []
-    what = f"--env cannot forward {format_names(names)}: not set in this shell"
-    why = "such a value is not stored, so each start and each resume reads it from the environment"
-    return [format_warning(what, why=why, fix=f"{format_export_command(names)}, and start again")]
+def require_forwarded_variables(items: Iterable[str]) -> None:
+    """Raises UsageError if a variable that is given by name is not set."""
+    if names := missing_names(items):
+        raise UsageError(
+            f"--env cannot forward {format_names(names)}: not set in this shell",
+            why="such a value is not stored, so each start and each resume reads it from the environment",
+            fix=format_export_command(names),
+        )
 
 
 def format_export_command(names: Iterable[str]) -> str:

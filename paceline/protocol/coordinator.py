@@ -38,9 +38,11 @@ NEVER_WRAPPED_WARNING = format_warning(NEVER_WRAPPED_MESSAGE, fix=ADD_WRAP_FIX)
 NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline has no model to save"
 # Replaces the class of a rank's first error on the machine to which it has moved.
 _FAILED_AFTER_MOVE = "FailedAfterMove"
+_DIFFERENT_INPUTS = "DifferentInputsError"
 _REMOVED = "Removed"  # the error class of a worker that is killed because it must leave at once
 _UNDIVIDED_BATCH = "UndividedBatchError"  # all workers start again, which is no fault
 _FALLBACK_ERRORS = ("SkipError", "LocalRankError", _UNDIVIDED_BATCH)  # the next process avoids the cause
+_MACHINE_ERRORS = (_FAILED_AFTER_MOVE, _DIFFERENT_INPUTS)  # the worker's machine leaves the run
 _RETRIED_ERRORS = ("WorkersLost", "Poisoned", *_FALLBACK_ERRORS)
 _OUTCOME_BY_ERROR_CLASS = {
     "WorkersLost": "its place is kept",  # a worker on another host was lost; its host may come back
@@ -122,6 +124,7 @@ class Coordinator:
         self._num_memory_requests = 0
         # False once NEVER_WRAPPED_WARNING has been shown, or if the script is not expected to train.
         self.should_warn_unwrapped = True
+        self.can_remove_machines = False  # True if the starter removes a machine whose inputs differ
         self.refuses_unwrapped = False  # True if an optimizer's step before any run.wrap ends the run
 
     def mark_as_invited(self, rank: int, host: str) -> None:
@@ -320,12 +323,19 @@ class Coordinator:
 
         A proxy reports its worker's error, and then that the script has exited. The user is shown the first report.
         """
-        if worker.failure is not None and worker.failure.error_class in (*_FALLBACK_ERRORS, _FAILED_AFTER_MOVE):
+        if worker.failure is not None and worker.failure.error_class in (*_FALLBACK_ERRORS, *_MACHINE_ERRORS):
             return []
         if failure.required_options and not any(each.has_made_progress for each in self._workers.values()):
             return self._fail_run("worker", rank, failure)  # the run starts again with these options, on all machines
         if self._is_expendable(rank) or failure.error_class == "NotBack":
             worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
+        elif failure.error_class == _DIFFERENT_INPUTS:
+            if not (self.can_remove_machines and rank):
+                return self._fail_run("worker", rank, failure)
+            # A rank of a script for torchrun starts again on another machine, even with ``--restarts 0``.
+            deaths = worker.consecutive_deaths - (not worker.has_failed_since_move)
+            worker.consecutive_deaths = deaths if self._has_fixed_ranks else self._max_restarts
+            worker.has_failed_since_move = True
         elif worker.has_moved and not worker.has_failed_since_move and failure.error_class not in _RETRIED_ERRORS:
             worker.has_failed_since_move = True
             worker.consecutive_deaths -= 1  # the move has already counted as a death
@@ -410,6 +420,9 @@ class Coordinator:
         was_removed = is_expendable and rank not in self._desired_ranks
         may_restart = max(worker.consecutive_deaths, worker.num_nonfinite_restarts) <= self._max_restarts
         if (may_restart or worker.is_moving) and not (was_removed or self._is_interrupt_requested):
+            if failure.error_class == _DIFFERENT_INPUTS:
+                outcome = f"worker {rank} starts again on another machine"
+                return [_make_refusal_notice(rank, failure, outcome), ReplaceProcess(rank)]
             if failure.error_class == _FAILED_AFTER_MOVE:
                 warning = self._format_failed_start(rank, "its place is kept", failure)
                 return [ShowMessage("failed_after_move", warning, "worker", rank), ReplaceProcess(rank)]
@@ -430,7 +443,7 @@ class Coordinator:
             num_remaining < (self.desired_num_workers if self._min_workers is None else self._min_workers)
             and not self._is_interrupt_requested
         ):
-            if failure.error_class not in ("Poisoned", "NotBack", *_FALLBACK_ERRORS):
+            if failure.error_class not in ("Poisoned", "NotBack", _DIFFERENT_INPUTS, *_FALLBACK_ERRORS):
                 failure = _with_death_count(failure, worker.consecutive_deaths)
             return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail_run("worker", rank, failure)]
         worker.process_exited = True
@@ -438,6 +451,9 @@ class Coordinator:
         outcome = f"the other{f' {num_remaining} go' if num_remaining > 1 else ' goes'} on without it"
         if failure.error_class == _REMOVED:
             notice = self._make_departure_notice(rank)
+        elif failure.error_class == _DIFFERENT_INPUTS and not ends_run:
+            self._desired_ranks.discard(rank)
+            notice = _make_refusal_notice(rank, failure, "the run continues without it")
         elif is_expendable and not (was_removed or ends_run):
             kind = "died" if failure.error_class in ("WorkersLost", "NotBack") else "failed_start"
             notice = ShowMessage(kind, self._format_failed_start(rank, outcome, failure), "worker", rank)
@@ -573,6 +589,11 @@ class Coordinator:
 def format_worker_name(rank: int, host: str) -> str:
     """Returns a worker's name for messages to the user, such as ``worker 1 on desktop``. ``host`` may be empty."""
     return f"worker {rank} on {host}" if host else f"worker {rank}"
+
+
+def _make_refusal_notice(rank: int, failure: messages.ProcessFailed, outcome: str) -> ShowMessage:
+    text = format_warning(f"{failure.what}, and stays out; {outcome}", why=failure.why, fix=failure.fix)
+    return ShowMessage("different_inputs", text, "worker", rank)
 
 
 def _collective_kind_failure(

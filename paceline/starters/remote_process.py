@@ -26,7 +26,7 @@ from paceline.core.patches import patch_list
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
 from paceline.core.process.user_traceback import format_exception_line
 from paceline.core.process.worker_signals import reserve_signals
-from paceline.errors import HostError, PacelineError
+from paceline.errors import DifferentInputsError, HostError, PacelineError
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.idle_reports import start_idle_reporter
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel, RankInUseError
@@ -196,6 +196,8 @@ class WorkerExitHandler:
             is_scripts_error = not isinstance(error, PacelineError)
             if is_failed_start and is_scripts_error and self._original_excepthook is sys.__excepthook__:
                 sys.stderr.write(f"paceline: {self._name} raised {format_exception_line(error)}; see rank 0's output\n")
+            elif isinstance(error, DifferentInputsError):
+                sys.stderr.write(f"{error.what}: {error.why}\n")
             else:
                 self._original_excepthook(kind, error, trace)
             self.report_error_to_coordinator(error)

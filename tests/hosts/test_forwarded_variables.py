@@ -93,8 +93,7 @@ def test_added_host_gets_secret_and_resume_reads_it_again(machines: Machines, tm
     machines.paceline(0, "stop").end()
     running.end()
     machines.await_all_exited()
-    assert "--env cannot forward TOKEN" in machines.paceline(0, "resume").end().out
-    machines.await_all_exited()
+    assert "--env cannot forward TOKEN" in machines.paceline(0, "resume").end().err
     machines.paceline(0, "resume", TOKEN=SECRET)
     machines.await_steps(0, 1)
     assert find_secret(tmp_path) == []
@@ -128,4 +127,4 @@ def test_torchrun_names_variables_to_export(runner: Runner, hosts: tuple[Host, H
     runner.write("train.py", stage_scripts.SCRIPT)
     ranks = two_ranks.start(runner, hosts, "train.py", PACELINE_ENV="A B C=1 D=1", A="1", C="1", D="2")
     first, _ = (rank.end() for rank in ranks)
-    assert (first.code, "export B=... D=... on every machine" in first.out) == (0, True), first.out
+    assert (first.code, "export B=... D=... on every machine" in first.err) == (3, True), first.err

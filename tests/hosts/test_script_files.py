@@ -309,25 +309,17 @@ def test_interrupted_copy_of_absolute_argument_continues(start: Start) -> None:
     assert second == first
 
 
-def test_added_machine_is_compared_and_resume_gives_it_included_file(start: Start) -> None:
-    machines = start(3, empty=[1])
-    reads = "import numpy; print('has read', numpy.loadtxt('labels.csv'))\n"
-    machines.write("train.py", reads + COUNTING_SCRIPT)
-    machines.write("labels.csv", "1", old="0")
-    options = "--port", str(OPEN_PORT), "--hosts", f"localhost,{SECOND}"
-    running = machines.paceline(0, "run", *options, "train.py", f"at:{machines.shared_directory}")
-    machines.await_steps(0, 1)
-    assert machines.paceline(0, "scale", "--hosts", ALL_HOSTS).end().code == 0
-    running.wait_for_output("--include-files labels.csv")
-    machines.await_steps(2)
-    running.signal(signal.SIGINT)
-    assert f"on {THIRD}, the inputs are not" in running.end().out
-    machines.await_all_exited()
-    resumed = machines.paceline(0, "resume", "--include-files", "labels.csv")
-    machines.await_steps(0, 1, 2)
+def test_added_machine_with_other_variable_leaves_and_run_continues(start: Start) -> None:
+    machines = start(2)
+    machines.write("train.py", "import os; os.getenv('SLOPE')\n" + COUNTING_SCRIPT)
+    options = "--port", str(OPEN_PORT), "--hosts", "localhost"
+    running = machines.paceline(0, "run", *options, "train.py", f"at:{machines.shared_directory}", SLOPE="3")
+    machines.await_steps(0)
+    machines.paceline(0, "scale", "--hosts", f"localhost,{SECOND}", SLOPE="3").end()
+    running.wait_for_output("--env SLOPE")
+    running.wait_for_output(f"{SECOND} has left the run")
     machines.finish()
-    assert "the inputs are not" not in resumed.end().out
-    assert worker_lines(machines, "has read")[-2:] == ["has read 0.0", "has read 1.0"]
+    assert (running.end().code, machines.steps(1)) == (0, [])
 
 
 def test_saved_files_reach_other_node_under_torchrun(start: Start) -> None:

@@ -19,10 +19,12 @@ def export(runner: Runner, *words: str) -> str:
 
 
 @pytest.mark.slow
-def test_env_sets_value_stores_no_credential_and_names_missing_variable(runner: Runner) -> None:
+def test_env_sets_value_stores_no_credential_and_refuses_missing_variable(runner: Runner) -> None:
     script = f"import os, paceline\npaceline.init()\nassert os.environ['MODE'] == {MODE!r} and os.environ['HF_TOKEN']"
     ended = runner.run(script, *OPTIONS, "--env", "HF_TOKEN=hunter2")
-    assert (ended.code, "--env cannot forward TOKEN:" in ended.err) == (0, True), ended.err
+    assert (ended.code, "--env cannot forward TOKEN:" in ended.err) == (2, True), ended.err
+    ended = runner.run(script, "--env", f"MODE={MODE}", "--env", "HF_TOKEN=hunter2")
+    assert ended.code == 0, ended.err
     assert [path for path in runner.cwd.glob("runs/**/*") if path.is_file() and b"hunter2" in path.read_bytes()] == []
 
 

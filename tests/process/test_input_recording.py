@@ -44,11 +44,26 @@ rows, before = Rows(0), global_rng_states()
 first = SampleReader(recorder, 60).read_samples(rows)
 assert (global_rng_states(), rows.count, rows.file.tell(), rows.rng.random()) == (before, 0, 0, Rows(0).rng.random())
 torch.manual_seed(1)
-assert first == SampleReader(recorder, 60).read_samples(Rows(1)) and {*map(len, first.sketches)} == {2}
+assert first.sketches == SampleReader(recorder, 60).read_samples(Rows(1)).sketches
+assert {*map(len, first.sketches)} == {2}
 for fault in (threading.Event().wait, lambda: 1 / 0, lambda: os._exit(3), lambda: open("cache", "w").missing):
     Rows.__getitem__ = lambda self, index: fault()
-    assert SampleReader(recorder, 0.2).read_samples(rows) is None
+    assert not any(getattr(SampleReader(recorder, 0.05).read_samples(rows), "sketches", ()))
 assert not os.path.exists("cache")
+"""
+SAMPLES_WITHOUT_FORK = """
+class Rows:
+    def __init__(self):
+        self.rng, self.file, self.cache = random.Random(0), None, {}
+    def __len__(self): return 100
+    def __getitem__(self, index):
+        self.file = self.file or open(__file__)
+        self.cache[index] = torch.rand(3) + random.random()
+        return self.cache[index], self.rng.random(), index
+rows, before = Rows(), global_rng_states()
+samples = SampleReader(recorder, 60).read_samples(rows)
+assert (global_rng_states(), rows.file, rows.cache, rows.rng.random()) == (before, None, {}, Rows().rng.random())
+assert [*map(len, samples.sketches)] == [2] * 32 and len(samples.seeded_keys) == 2
 """
 COMPILED = """
 scale = torch.compile(lambda x: x * len(os.environ.get("SLOPE", "")), backend="eager", fullgraph=True)
@@ -58,9 +73,9 @@ assert scale(torch.ones(1)) == 6
 """
 
 
-def check(runner: Runner, script: str) -> None:
+def check(runner: Runner, script: str, **variables: str) -> None:
     runner.write("check.py", SETUP + script)
-    ended = runner.python("check.py")
+    ended = runner.python("check.py", **variables)
     assert ended.code == 0, ended.err
 
 
@@ -70,6 +85,10 @@ def test_report_has_salted_hashes_of_variables_that_script_reads(runner: Runner)
 
 def test_reading_samples_changes_nothing_and_survives_faults(runner: Runner) -> None:
     check(runner, SAMPLES)
+
+
+def test_reading_samples_without_fork_leaves_data_set_as_it_was(runner: Runner) -> None:
+    check(runner, SAMPLES_WITHOUT_FORK, _PACELINE_PORTABLE="1")
 
 
 @pytest.mark.long

@@ -309,7 +309,7 @@ def test_restarted_ranks_report_edited_files(runner: Runner) -> None:
     write_project(runner)
     ended = torchrun(runner, "--max-restarts", "1", "train.py").end()
     output = ended.out + ended.err
-    assert output.count("started with: the files train.py, src/common.py, settings.json") == 1, output
+    assert output.count("read the edited train.py, src/common.py, settings.json") == 1, output
 
 
 @pytest.mark.long

@@ -32,9 +32,10 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.ReplicaState("p", {"weights": {"w": "1"}}), [64, "p", {"weights": {"w": "1"}}, None, None, "", 0, 0]),
     (messages.ScaleResponse(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f", {}, False]),
     (
-        messages.InputsRead("i", "h", "p", b"s", messages.InputFingerprints()),
-        [65, "i", "h", "p", b"s", [{}, {}, {}], [], [], {}, True],
+        messages.InputsRead("i", "h", b"s", messages.InputFingerprints()),
+        [65, "i", "h", b"s", [{}, {}, {}, []], [], [], [], {}, 0, 0, True],
     ),
+    (messages.InputsChecked(should_fetch=True), [76, None, True]),
     (
         messages.SpeedReport((messages.Transfer(1, None, 9, 0.5, 0.1),), 2.0, GradientTraffic(8, 4, 0.5), True),
         [66, [[1, None, 9, 0.5, 0.1]], 2.0, [8, 4, 0.5], True],

@@ -37,6 +37,7 @@ from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job, config_file
 from paceline.config.ddp_scripts import FIXED_WORLD_SIZE_REASON
+from paceline.config.forwarded_variables import require_forwarded_variables
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore
@@ -89,6 +90,7 @@ def _resume(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summar
     check_working_directory(run_files, settings.script, ["resume"])
     program = resolve_script((), settings)
     job = keep_choosing(settings.to_job(program.name), settings)
+    require_forwarded_variables(job.env)
     set_assigned_variables(job)
     check_ddp_script_unchanged(job, run_files)
     if job.engine == "torchrun":

@@ -35,7 +35,7 @@ from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, f
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
 from paceline.config import OPTIONS, Job
-from paceline.config.forwarded_variables import assigned_variables, missing_variable_warnings
+from paceline.config.forwarded_variables import assigned_variables, require_forwarded_variables
 from paceline.core.checkpoint.checkpoint_format import parse_step_and_attempt
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
@@ -138,6 +138,7 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     linux_features.check_job(job)
     if show.dry_run:
         return dry_run(job, program, settings, show)
+    require_forwarded_variables(job.env)
     require_store_driver(job.copy_to)
     correctable = find_correctable_options(job, settings)
     if job.engine != "local":
@@ -243,7 +244,6 @@ def _resolve_auto_via_ray_or_ssh(
     try:
         return resolve_auto_pace(job, auto, run_trial, log)
     except ScriptError as error:
-        log(*missing_variable_warnings(job.env))
         raise add_failure_advice(add_error_hints(error, program), job) from None
 
 
@@ -317,7 +317,6 @@ def train_and_report(
         watch = wrap_callback_with_trackers(job, console, sys.argv)
         before_training(console)
         if job.engine != "torchrun":
-            console.log(*missing_variable_warnings(job.env))
             console.log(f"loading PyTorch and starting {formatting.count_with_plural_noun(job.workers, 'worker')} ...")
         engine(job, program, watch=watch, argv=sys.argv)
         extras = after_training(console)

@@ -14,7 +14,7 @@ from paceline.cli.commands.scale_machines import MachineScaler
 from paceline.cli.parsing.options import Flags, int_option, resolve_options, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
-from paceline.config.forwarded_variables import format_export_command, missing_names
+from paceline.config.forwarded_variables import require_forwarded_variables
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.errors import HostError, UsageError
@@ -92,10 +92,7 @@ def _scale_hosts(run: RunDirectoryContents, hosts: str) -> int:
 
 def move_run_back(run: RunDirectoryContents, hosts: str) -> int:
     """Stops a run that another machine has taken over, and resumes it in this process, which has the SSH keys."""
-    if names := missing_names(resolve_options({}, {}, str(run.directory / "config.toml")).values.get("env", ())):
-        what = f"the run forwards {errors.format_names(names)}: not set in this shell"
-        why = "the run was taken over, so this command would resume it with this shell's variables"
-        raise UsageError(what, why=why, fix=format_export_command(names))
+    require_forwarded_variables(resolve_options({}, {}, str(run.directory / "config.toml")).values.get("env", ()))
     ignore_stdio_write_errors()
     print(f"{run.name} was taken over. It saves a checkpoint, and this command continues it on {hosts}", flush=True)
     state = stop_and_fetch_results(run)

@@ -6,15 +6,18 @@ import os
 import time
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from paceline.config import Job
 from paceline.core.process.input_fingerprints import (
     MachinePaths,
-    find_package_versions,
     fingerprint_file,
+    is_local_variable,
     run_with_time_limit,
 )
 from paceline.core.process.process_config import ProcessConfig
 from paceline.protocol.messages import InputFingerprints, InputsRead
+from paceline.system.paths import abspath, getcwd
 
 _TIMEOUT_S = 0.2
 
@@ -28,8 +31,8 @@ def find_expected_inputs(inputs: InputsRead, job: Job, config: ProcessConfig) ->
     def collect() -> Iterator[None]:
         paths = MachinePaths(config.file_snapshot.directory, config.directory)
         for name in reported.variables.keys() - {item.partition("=")[0] for item in job.env}:
+            found.local_variables.extend([name] * is_local_variable(name, os.environ.get(name)))
             found.variables[name] = paths.hash_variable(os.environ.get(name), inputs.salt)
-        found.packages.update(find_package_versions())
         for name in reported.files:
             if (fingerprint := fingerprint_file(paths.find_file(name))) is None:
                 del found.files[name]
@@ -38,4 +41,18 @@ def find_expected_inputs(inputs: InputsRead, job: Job, config: ProcessConfig) ->
             yield
 
     run_with_time_limit(collect, _TIMEOUT_S)
-    return InputFingerprints(dict(found.files), dict(found.variables), dict(found.packages))
+    return found.copy()
+
+
+def keep_existing_folders(inputs: InputsRead) -> InputsRead:
+    """Returns the report without those of its data sets' folders that this machine lacks, and without the project."""
+
+    def exists(folder: str) -> bool:
+        path = abspath(os.path.expanduser(folder))
+        return os.path.isdir(path) and not f"{getcwd()}/".startswith(f"{path.rstrip('/')}/")
+
+    datasets = {
+        index: replace(dataset, folders=[*filter(exists, dict.fromkeys(dataset.folders))])
+        for index, dataset in inputs.datasets.items()
+    }
+    return replace(inputs, datasets=datasets)

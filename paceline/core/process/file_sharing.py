@@ -10,6 +10,8 @@ from pathlib import Path
 class FileSharing:
     """The no-op default, for a run on one machine."""
 
+    has_remote_inputs = False  # True if the script's inputs come from another machine
+
     def before_step(self) -> None: ...
 
     def around_collective(self) -> AbstractContextManager[None]:
@@ -36,6 +38,10 @@ class FileSharing:
         """Returns the copy that the script has read in place of this absolute path, or else the path."""
         return path
 
+    def is_excluded(self, path: str) -> bool:
+        """True if ``--exclude-files`` names this absolute path, so that each machine may have its own file."""
+        return False
+
     def is_saved(self, path: str) -> bool:
         """True if a worker on any machine has written the file at this absolute path in this run."""
         return False
@@ -47,3 +53,5 @@ class FileSharing:
 current = FileSharing()
 # Returns a function that a DataLoader's process calls if it is no fork, and so lacks the hooks.
 prepare_spawned_loader: Callable[[], Callable[[], None] | None] = lambda: None  # noqa: E731
+# Copies the files that native code misses when it reads this data set's samples.
+fetch_missed_files: Callable[[object], None] = lambda dataset: None  # noqa: E731

@@ -39,6 +39,15 @@ _MACHINE_VARIABLE_PATTERN = re.compile(
     r"|APPDATA|LOCALAPPDATA|USERPROFILE|HOME(DRIVE|PATH)|COMPUTERNAME|COMSPEC|PATHEXT|SYSTEM(ROOT|DRIVE)|WINDIR|OS"
     r"|(_?PACELINE|MASTER|TORCHELASTIC|PET|SLURMD?|OMPI|PMIX?|RAY|KUBERNETES|NCCL|GLOO|SSH|XDG|LC|LD|CONDA)_\w+"
 )
+# Credentials, places, amounts of hardware, logging, and the settings of libraries and experiment trackers.
+_LOCAL_VARIABLE_PATTERN = re.compile(
+    r"(\w+_)?(TOKEN|KEY|SECRET|PASS(WORD|WD)?|CREDENTIALS|AUTH|USER(NAME)?|EMAIL|UR[LI]|ENDPOINT|HOST(NAME)?|PORT|ADDR"
+    r"|DIR(ECTORY)?|FOLDER|PATH|ROOT|HOME|CACHE|DEVICES?|GPUS?|CPUS?|CORES|THREADS|WORKERS|N?PROCS?|JOBS|MACHINE|NODE"
+    r"|RANK|LOG(GING|LEVEL)?|VERBOS(E|ITY)|QUIET|PROGRESS|PROFILE)(_(ID|NAME|LEVEL|COUNT|FILE|BAR))?"
+    r"|(WANDB|MLFLOW|COMET|NEPTUNE|CLEARML|AWS|AZURE|GOOGLE|HF|TRANSFORMERS|TOKENIZERS|ACCELERATE|(PY)?TORCH\w*|TF"
+    r"|CUDA|CUDNN|CUBLAS|NVIDIA|ROCM|HIP|MKL|OMP|KMP|TQDM|PBS|LSB|SGE|WSL)_\w+|MPLBACKEND",
+    re.IGNORECASE,
+)
 _DISTRIBUTION_PATTERN = re.compile(r"([^-]+)-([^-+]+).*\.(?:dist|egg)-info")  # without a build's name, such as +cpu
 
 
@@ -94,6 +103,12 @@ class MachinePaths:
 
 def is_machine_variable(name: str) -> bool:
     return _MACHINE_VARIABLE_PATTERN.fullmatch(name) is not None
+
+
+def is_local_variable(name: str, value: str | None) -> bool:
+    """True if the variable may rightly differ between machines. If it matters, the files or samples differ too."""
+    is_path = value is not None and os.path.isabs(os.path.expanduser(value))
+    return is_path or _LOCAL_VARIABLE_PATTERN.fullmatch(name) is not None
 
 
 def fingerprint_file(path: str) -> tuple[str, int] | None:

@@ -24,6 +24,7 @@ from paceline.core.process.input_fingerprints import (
     MachinePaths,
     find_package_versions,
     fingerprint_file,
+    is_local_variable,
     is_machine_variable,
     run_with_time_limit,
 )
@@ -67,13 +68,17 @@ class InputRecorder:
         self._num_files_by_suffix = Counter[str]()
         self._replaced_names = set[str]()
         self._reported_names = set[str]()
+        self._named_files = set[str]()  # known only from the source
         self._is_recording = False
+        self.initial_seed = 0  # torch's
 
     def start(self) -> None:
+        import torch
         from torch.compiler import is_dynamo_compiling
 
         global current_recorder
         current_recorder = self
+        self.initial_seed = torch.initial_seed()
         self._is_recording = True
         get_variable: Callable[[Any, Any], Any] = patch_list.RECORDED_INPUTS.current("__getitem__")
 
@@ -106,6 +111,7 @@ class InputRecorder:
             if name and name not in self.path_by_name and self._is_recording and has_room and os.path.lexists(file):
                 self._num_files_by_suffix[suffix] += 1
                 self.path_by_name[name] = abspath(file)
+            self._named_files.discard(name)
             return name in self.path_by_name
         return False
 
@@ -126,7 +132,9 @@ class InputRecorder:
         def collect() -> Iterator[None]:
             if self._shares_data:
                 for name in islice(self._iter_variables(), MAX_INPUTS):
-                    found.variables[name] = self._paths.hash_variable(self._initial_variables.get(name), salt)
+                    value = self._initial_variables.get(name)
+                    found.local_variables.extend([name] * is_local_variable(name, value))
+                    found.variables[name] = self._paths.hash_variable(value, salt)
             modules = {*sys.modules} - (self._initial_modules - self._source.find_imports())
             found.packages.update(islice(find_package_versions(modules - {"paceline"}).items(), MAX_INPUTS))
             start_ns = process_start_time_ns()
@@ -138,11 +146,13 @@ class InputRecorder:
                 yield
 
         run_with_time_limit(collect, _TIMEOUT_S)
-        copy = InputFingerprints(dict(found.files), dict(found.variables), dict(found.packages))
-        edited = [relpath(path, self._paths.directory) for path in self._edited_files or ()]
+        copy = found.copy()
+        paths = (path for path in self._edited_files or () if not file_sharing.current.is_excluded(abspath(path)))
+        edited = [relpath(path, self._paths.directory) for path in paths if self._shares_data or path.endswith(".py")]
         # A JSON file that the script only names may be an earlier output.
         edited = [n for n in edited if n in copy.files or (n.endswith(PROGRAM_SUFFIXES) and not n.endswith(".json"))]
-        return InputsRead(host_id(), platform.node(), sys.executable, salt, copy, [*recent_files], edited[:MAX_INPUTS])
+        named = sorted(self._named_files)
+        return InputsRead(host_id(), platform.node(), salt, copy, [*recent_files], edited[:MAX_INPUTS], named)
 
     def _iter_variables(self) -> Iterator[str]:
         names = set(self._read_variables)
@@ -157,12 +167,15 @@ class InputRecorder:
         """Adds the files that native code may have read, and returns all names and paths, small files first."""
         mapped = mapped_file_paths()
         for file in dict.fromkeys((*self._source.find_files(), *mapped)):
-            if self._paths.to_portable_name(file) not in self._replaced_names:
-                self.add_file(file)
+            name = self._paths.to_portable_name(file)
+            is_seen = file in mapped or (name in self.path_by_name and name not in self._named_files)
+            if name not in self._replaced_names and self.add_file(file) and not is_seen:
+                self._named_files.add(name)
         name_by_path = dict[str, str]()
         for name, path in [*self.path_by_name.items()]:
             name_by_path.setdefault(realpath(path), name)
         files = [(name, path) for path, name in name_by_path.items() if name not in self._reported_names]
+        files = [(name, path) for name, path in files if not file_sharing.current.is_excluded(path)]
         return sorted(files, key=lambda file: _size_in_mb(file[1]))
 
     @cached_property

@@ -7,6 +7,7 @@ import re
 
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.process.referenced_files import SETTINGS_SUFFIXES
+from paceline.system.paths import getcwd
 
 UNRELATED_ERROR_SEPARATOR = "During handling of the above exception"
 _FILE_PATTERNS = (
@@ -28,7 +29,12 @@ def find_missing_path(traceback: str) -> str:
     Reads the traceback's text, which also covers the errors of a DataLoader's processes and of pipeline stages."""
     text = traceback.rpartition(UNRELATED_ERROR_SEPARATOR)[2]
     match = next(filter(None, (re.search(pattern, text, re.MULTILINE) for pattern in _FILE_PATTERNS)), None)
-    path = match[1].removeprefix(os.getcwd() + os.sep) if match else ""
+    return to_first_machines_path(match[1]) if match else ""
+
+
+def to_first_machines_path(path: str) -> str:
+    """Returns a path of this machine in a form that also holds on the first one."""
+    path = path.removeprefix(f"{getcwd()}/").removeprefix(os.getcwd() + os.sep)
     if _COPY_ROOT_PATTERN.match(path):
         return _COPY_ROOT_PATTERN.sub("", path)
     home = os.path.expanduser("~/")

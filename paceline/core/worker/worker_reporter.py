@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from zlib import crc32
 
 from msgspec import structs
@@ -10,6 +11,8 @@ from paceline.core.advice.nonfinite_loss_check import NonfiniteLossCheck
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_tracker import EpochTracker
 from paceline.core.epochs.worker_components import WorkerComponents
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX
 from paceline.protocol import messages
 
@@ -68,8 +71,20 @@ class WorkerReporter:
     def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
         self._context.channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
 
-    def report_inputs(self, inputs: messages.InputsRead) -> None:
+    def report_inputs(self, inputs: messages.InputsRead) -> messages.InputsChecked:
         self._context.channel.send(inputs)
+        while True:
+            try:
+                with self._context.run_state.report_waiting():
+                    message, descriptors = self._context.channel.receive()
+            except ChannelClosedError:
+                raise RunAbortedError("the launcher is gone") from None
+            if isinstance(message, messages.InputsChecked):
+                return message
+            if not isinstance(message, messages.ScriptStateSent):
+                raise RunAbortedError("the run was stopped while the machines compared their inputs")
+            for descriptor in descriptors:  # this message was meant for a dead worker with the same rank
+                os.close(descriptor)
 
     def report_replica_state(self, state: messages.ReplicaState) -> None:
         with self._context.lock:  # waits for a load that another worker is writing

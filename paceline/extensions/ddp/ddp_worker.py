@@ -301,6 +301,8 @@ class DdpWorker(Worker):
         self.wrap_new_optimizers()
         if self._gradient_averager is not None:
             self._gradient_averager.averages.watcher.pause()
+        if not self._num_backward_passes:  # the ranks may average this gradient before the step
+            self._announce_loaders()
         self._num_backward_passes += 1
         self.fallback.before_backward(self._num_backward_passes)
         self._has_replayed_gradients = self.log.is_replaying
@@ -308,6 +310,11 @@ class DdpWorker(Worker):
         if loss.numel() == 1 and self.dist_optimizers:
             self.log.remember_tensors([loss])
             self._loss = (0 if self._loss is None else self._loss) + loss.detach() * weight / scale
+
+    def _announce_loaders(self) -> None:
+        if loaders := self._loaders.divided_loaders():
+            for extension in self.extensions:
+                extension.before_wrap(loaders)
 
     def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         norm = 0.0
@@ -346,8 +353,7 @@ class DdpWorker(Worker):
             self._seeds.stop()
             self._data_check.before_first_step(self._loaders.summarize_first_step_data())
             self._replay_report.compare_start_of_script()
-            for extension in self.extensions:
-                extension.before_wrap(self._loaders.divided_loaders())
+            self._announce_loaders()
         if (averager := self._gradient_averager) is not None:
             self._are_gradients_averaged = averager.is_averaging
             averager.before_step()

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.patches import patch_list
+from paceline.core.process import file_sharing
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs, set_rng_state
 from paceline.extensions.ddp.divided_samplers import SliceChange, SlicedBatches
@@ -264,6 +265,8 @@ class LoaderTracker:
 
         @wraps(DataLoader.__iter__)
         def iterate(loader: DataLoader[Any]) -> TrackedBatches:
+            if not (self.get_num_steps() or loader in self._summary_by_loader):
+                file_sharing.fetch_missed_files(loader.dataset)
             return self.add_iteration(TrackedBatches(loader, self))
 
         @wraps(original_init := DataLoader.__init__)

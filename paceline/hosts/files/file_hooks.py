@@ -143,7 +143,7 @@ class FileHooks:
                 local.update((entry.name, entry) for entry in found)
             return [*local]
 
-        entries = [
+        entries: list[Any] = [
             local[name]
             if name in local and (location is path or is_directory is None)
             else _RemoteEntry(name, os.path.join(path, name), bool(is_directory))

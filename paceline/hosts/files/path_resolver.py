@@ -516,15 +516,9 @@ class PathResolver:
         if location != path and os.path.exists(path):
             self.location_by_path[path] = location
             if source == "saved":
-                self._report_kept_file(path)
+                text = _describe_kept_file(self._host_name, path)
+                self._client.notify_user(text, f"{os.path.dirname(path)} kept")
         return ResolvedPath(location)
-
-    def _report_kept_file(self, path: str) -> None:
-        text = f"{self._host_name} keeps its own {_format_path(path)}, and the script there reads a new copy"
-        if not path.endswith(WEIGHT_SUFFIXES):
-            why = "native libraries, such as tokenizers and h5py, would still read the old file"
-            text = format_warning(text, why=why, fix=f"on {self._host_name}, rename {path}")
-        self._client.notify_user(text, f"{os.path.dirname(path)} kept")
 
     def _copy_batches(
         self, copy: Callable[[dict[str, FileStatus]], None], batches: Iterator[dict[str, FileStatus]]
@@ -555,6 +549,14 @@ class PathResolver:
             return False
         folder, has_more, _ = path.removeprefix(f"{work}/").partition("/")
         return bool(has_more) and self._copies.find_owner(f"{work}/{folder}") is Owner.USER
+
+
+def _describe_kept_file(host_name: str, path: str) -> str:
+    what = f"{host_name} keeps its own {_format_path(path)}, and the script there reads a new copy"
+    why = "native libraries, such as tokenizers and h5py, would still read the old file"
+    return (
+        what if path.endswith(WEIGHT_SUFFIXES) else format_warning(what, why=why, fix=f"on {host_name}, rename {path}")
+    )
 
 
 def _without_home(roots: dict[str, str]) -> dict[str, str]:

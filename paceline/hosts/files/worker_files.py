@@ -23,6 +23,7 @@ from paceline.hosts.files.local_copies import LocalCopies
 from paceline.hosts.files.path_resolver import Access, PathResolver, ResolvedPath
 from paceline.hosts.files.save_publisher import SavePublisher
 from paceline.hosts.files.script_file_client import ScriptFileClient
+from paceline.protocol.hosts.file_plan import translate_path
 from paceline.protocol.hosts.saved_files import Writer
 from paceline.system.file_clock import read_file_clock_ns
 from paceline.system.paths import abspath, is_kernel_path
@@ -37,6 +38,7 @@ class WorkerFiles(file_sharing.FileSharing):
     def __init__(self, client: ScriptFileClient, host_name: str, get_rank: Callable[[], int | None]) -> None:
         run_start_ns = read_file_clock_ns() - client.source.run_age_ns
         self.client = client
+        self.has_remote_inputs = client.source.plan.has_shared_data and not client.is_on_source
         self._get_rank = get_rank
         self._has_stepped = False
         self._pid = os.getpid()
@@ -140,6 +142,10 @@ class WorkerFiles(file_sharing.FileSharing):
 
     def locate(self, path: str) -> str:
         return self.resolver.location_by_path.get(path, path)
+
+    def is_excluded(self, path: str) -> bool:
+        plan = self.client.source.plan
+        return any(map(plan.is_excluded, translate_path(path, self.client.roots, plan.roots)))
 
     def is_saved(self, path: str) -> bool:
         return self.resolver.find_saved_name(path) is not None

@@ -68,6 +68,7 @@ class AgentStarter:
         self._stage_hosts = list[int]()  # with --layout: the machine of each worker, followed by those of its stages
         self._trained_ranks = SimpleQueue[int]()
         self._failed_ranks = SimpleQueue[int]()
+        self._refused_ranks = SimpleQueue[int]()
         self._exit_stack = ExitStack()
         self._last_sent_progress: TrainingProgress | None = None
         self._tuner = RunTuner(job, lambda launcher: self._ranks.drop_joining_workers(launcher))
@@ -231,6 +232,8 @@ class AgentStarter:
             self._trained_ranks.put(record.rank or 0)
         elif isinstance(record, Notice) and record.subkind in ("failed_start", "failed_after_move"):
             self._failed_ranks.put(record.rank or 0)  # its process is replaced before its exit is reported
+        elif isinstance(record, Notice) and record.subkind == "different_inputs":
+            self._refused_ranks.put(record.rank or 0)
 
     # --- processes ---
 
@@ -265,6 +268,8 @@ class AgentStarter:
             self._ranks.on_trained(self._trained_ranks.get())
         while not self._failed_ranks.empty():
             self._ranks.on_failed_start(self._failed_ranks.get())
+        while not self._refused_ranks.empty():
+            self._ranks.on_different_inputs(self._refused_ranks.get())
         yield from self._take_ended_processes()
         if cluster.view.step_down_reason:
             return

@@ -70,6 +70,12 @@ class RankTracker:
         self._untrained_ranks |= self.invited_ranks & {rank}
         return self.on_failure(rank)
 
+    def on_different_inputs(self, rank: int) -> None:
+        """Removes the rank's machine, even if it has trained before."""
+        if (owner := self.member_by_rank.get(rank)) is not None and owner.id != self._cluster.table.leader.id:
+            self._untrained_ranks.discard(rank)
+            self._cluster.send(RemoveMember(owner.id))
+
     def on_failure(self, rank: int) -> bool:
         """Removes the rank's machine if it is a newcomer, and returns True then."""
         if rank not in self._untrained_ranks:

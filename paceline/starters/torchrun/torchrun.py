@@ -41,7 +41,14 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, HostError, PacelineError, ScriptError, format_names, format_warning
+from paceline.errors import (
+    ConfigError,
+    DifferentInputsError,
+    HostError,
+    PacelineError,
+    ScriptError,
+    format_names,
+)
 from paceline.extensions.layouts.hosts.stage_runner import (
     MultiHostPipeline,
     StageConfig,
@@ -226,8 +233,6 @@ def _connect_in_assigned_role(
         topology,
     )
     _watch_inputs(coordinator, worker)
-    if hosts.index(hosts[rank.rank]) == rank.rank:
-        _warn_of_unset_variables(worker)
     stages = None if stage_config is None else MultiHostPipeline(stage_config)
     sigterm_delay_s = (
         REMOTE_DEATH_DETECTION_S if rank.may_be_restarted and not rank.is_single_host else LOCAL_DEATH_DETECTION_S
@@ -248,6 +253,7 @@ def _connect_in_assigned_role(
     )
     exit_handler.install()
     joined_run = JoinedRun(rank, coordinator, store, worker, exit_handler)
+    _require_variables(worker)
     share_files(files)
     return worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
 
@@ -266,13 +272,14 @@ def _watch_inputs(coordinator: TorchrunCoordinatorHandle, worker: RemoteWorker |
         InputRecorder(local_files, directory, shares_data=not worker.job.has_data_per_host, edited_files=paths).start()
 
 
-def _warn_of_unset_variables(worker: RemoteWorker | AdoptedWorker) -> None:
-    """Warns if this machine lacks variables of ``--env``. Setting them now would be too late for libraries."""
+def _require_variables(worker: RemoteWorker | AdoptedWorker) -> None:
+    """Raises DifferentInputsError if this machine lacks variables of ``--env``. Setting them now would be too late for
+    libraries."""
     differing = [name for name, value in assigned_variables(worker.job.env).items() if os.getenv(name) != value]
     if names := [*missing_names(worker.job.env), *differing]:
         what = f"PACELINE_ENV cannot set {format_names(names)} for worker {worker.rank} on {os.uname().nodename}"
         fix = f"{format_export_command(names)} on every machine, before torchrun"
-        worker.notify_user(format_warning(what, why="torchrun starts the script, with its own environment", fix=fix))
+        raise DifferentInputsError(what, why="torchrun starts the script, with its own environment", fix=fix)
 
 
 def _resolve_job_key(rank: TorchrunEnvironment, *, insecure: bool) -> JobKey | None:

@@ -639,3 +639,25 @@ def test_reported_signal_explains_only_next_death() -> None:
     notice, replacement = effects(coordinator, messages.RemoteWorkerKilled(1, killed), *death)
     assert (notice.text, replacement) == ("killed; its place is kept", ReplaceProcess(1))
     assert single_abort(effects(coordinator, *death)).failure.what == "disconnected"
+
+
+@pytest.mark.parametrize(
+    ("options", "can_remove_machines", "expected"),
+    [
+        ({"min_workers": 1, "restarts": 3}, True, DropDeadWorker(1)),
+        ({"has_fixed_ranks": True}, True, ReplaceProcess(1)),
+        ({"restarts": 3}, True, None),
+        ({"min_workers": 1, "restarts": 3}, False, None),
+    ],
+)
+def test_machine_with_other_inputs_stays_out_or_ends_run(
+    options: dict, can_remove_machines: bool, expected: Effect | None
+) -> None:
+    coordinator = Coordinator(2, 0, **options)
+    coordinator.can_remove_machines = can_remove_machines
+    refusal = messages.ProcessFailed("DifferentInputsError", "b has other inputs", "the file a.csv")
+    found = effects(coordinator, *(MessageReceived("worker", 1, each) for each in (refusal, EXIT_FAILURE)), died(1))
+    if expected is None:
+        assert single_abort(found).failure == refusal
+    else:
+        assert [found[0].kind, *found[1:]] == ["different_inputs", expected]
