@@ -78,8 +78,8 @@ class MasterWeightCopier:
             yield
         finally:  # the script may save its model after Ctrl-C
             self._is_in_block = False
-            for paired_parameter, master in pairs.items():
-                self._copy_if_changed(master, paired_parameter)
+            for paired_parameter, paired_master in pairs.items():
+                self._copy_if_changed(paired_master, paired_parameter)
         if not all(torch.equal(sample_values(master), values) for master, values in samples.items()):
             self._warn()
 
