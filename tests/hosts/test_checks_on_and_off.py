@@ -28,7 +28,7 @@ from paceline.extensions.first_step import input_reporter
 kind, check, board = sys.argv[1:]
 epoch, fork_epochs = 0, set()
 if check == "off":
-    input_reporter._SAMPLES_TIMEOUT_S = 0  # the comparison of data sets has no option
+    input_reporter._MAX_LOADERS = 0  # the comparison of data sets has no option
 run = paceline.init()
 torch.manual_seed(0)
 width = 2100 if kind == "large" else 256

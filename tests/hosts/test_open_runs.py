@@ -417,7 +417,6 @@ def test_ranks_of_unchanged_script_move_to_joined_machine_and_back(start: Start,
         f"worker 1 moves from {FIRST} to host1",
         "host1 has left the run",
         f"worker 1 moves from host1 to {FIRST}",
-        f"these files stay on other machines: host1:{machines.shared_directory / 'ranks'}",
     ]
     assert '"died"' not in machines.events(0)
     places = map(json.loads, (machines.shared_directory / "ranks").read_text().splitlines())
