@@ -78,7 +78,7 @@ def test_replaced_worker_trains_the_same_model(switch: str, runner: Runner) -> N
     assert "replicas differ" not in ended.err
 
 
-UPDATES_BY_HAND = """
+MANUAL_UPDATES = """
 import torch
 
 import paceline
@@ -95,5 +95,5 @@ for x in loader:
 @pytest.mark.long
 @pytest.mark.replicas_may_differ
 def test_updates_without_optimizer_end_run(runner: Runner) -> None:
-    ended = runner.run(UPDATES_BY_HAND, "--workers", "2")
+    ended = runner.run(MANUAL_UPDATES, "--workers", "2")
     assert (ended.code, "replicas differ" in ended.err) == (3, True), ended.err
