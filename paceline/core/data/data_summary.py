@@ -80,7 +80,7 @@ def _walk_columns(data: Any, name: str, min_length: int | None, depth: int) -> I
     """
     if not depth:
         return
-    if any(kind.__module__ == "datasets.arrow_dataset" for kind in type(data).__mro__):
+    if any((kind.__module__, kind.__name__) == ("datasets.arrow_dataset", "Dataset") for kind in type(data).__mro__):
         table = data.with_format("arrow")  # without its transform, which may be random
         yield from ((f"{name}.{column}", _ArrowColumn(table, column)) for column in table.column_names)
     elif isinstance(data, Dataset):

@@ -346,7 +346,7 @@ optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
     )
 
 
-def test_wrapped_optimizer_with_untestable_closure_gets_warning(runner: Runner) -> None:
+def test_wrapped_optimizer_with_untestable_closure_is_not_refused(runner: Runner) -> None:
     script = """
 class Scalars(torch.optim.SGD):
     def step(self, closure=None):
@@ -358,7 +358,7 @@ train_step()
 optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
 """
     ended = runner.run(SETUP + script, "--workers", "1")
-    assert (ended.code, ended.err.count("Scalars fails in the trial step")) == (0, 1), ended.err
+    assert (ended.code, "warning" in ended.err) == (0, False), ended.err
 
 
 @pytest.mark.parametrize("ranks", [[1], pytest.param([0, 1], marks=pytest.mark.long)], ids=str)
