@@ -187,7 +187,7 @@ def count_device_syncs(pace: Pace, *, clips: bool) -> int:
 def test_device_syncs_per_step_with_shared_memory() -> None:
     assert count_device_syncs(Sync(), clips=False) == 1  # for the gradients' copies
     assert count_device_syncs(Sync(), clips=True) == 2  # for the gradients before and after clipping
-    assert count_device_syncs(Local(4), clips=False) == 1  # are the gradients finite?
+    assert count_device_syncs(Local(4), clips=False) == 2  # are the gradients finite, and were weights edited?
 
 
 @pytest.mark.slow
