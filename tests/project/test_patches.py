@@ -16,7 +16,7 @@ from tests.support.syntax_trees import package_trees
 
 PATCHES = {name: patch for name, patch in vars(patch_list).items() if isinstance(patch, Patch)}
 # Containers that Python provides for programs to fill.
-SETTINGS = ("os.environ[", "sys.path[", "sys.modules['__main__']", "linecache.cache[")
+SETTINGS = ("os.environ[", "sys.argv[", "sys.path[", "sys.modules['__main__']", "linecache.cache[")
 GLOBAL_HOOKS = re.compile(
     r"addaudithook|settrace|setprofile|(meta_path|path_hooks)\.(insert|append)"
     r"|register_(optimizer_step|module)_\w*hook|register_backend"

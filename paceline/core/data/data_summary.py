@@ -109,14 +109,14 @@ class _ArrowColumn:
     """A column of a data set of Hugging Face's ``datasets`` 5.2. Decodes no image or sound."""
 
     def __init__(self, dataset: Any, name: str) -> None:
-        self._dataset = dataset
+        self._arrow_dataset = dataset
         self._name = name
 
     def __len__(self) -> int:
-        return len(self._dataset)
+        return len(self._arrow_dataset)
 
     def __getitem__(self, row: int) -> int | float:
-        return _checksum_of_arrow_value(self._dataset[row][self._name][0])
+        return _checksum_of_arrow_value(self._arrow_dataset[row][self._name][0])
 
 
 def _checksum_of_arrow_value(value: Any) -> int | float:
