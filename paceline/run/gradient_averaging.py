@@ -126,7 +126,7 @@ class ScriptGradientAverager(Extension):
         frames = _list_user_frames(sys._getframe())
         stack = tuple((each.f_code, each.f_lineno) for each in frames)
         if stack not in self._is_step_read_by_stack:
-            read = gradient_uses.find_read_after(frames, self._reads)
+            read = gradient_uses.find_read_after_step(frames, self._reads)
             self._is_step_read_by_stack[stack] = read is not None
             if read is not None:
                 self._notify_user(read)

@@ -44,7 +44,7 @@ def join_by_invitation(flags: Flags) -> int:
             config = _train_until_done(client, num_workers)
             client.delete_machine_key()
             if not flags.get("keep_files"):
-                _delete_files(config)
+                _clean_up_after_run(config)
             return 0
         with suppress(OSError):  # the terminal was closed
             print("This machine has left. To return, type paceline join, and paste the same invitation.")
@@ -103,7 +103,7 @@ def _train_until_done(client: JoinClient, num_workers: int) -> AgentConfig:
         time.sleep(_RETRY_INTERVAL_S)
 
 
-def _delete_files(config: AgentConfig) -> None:
+def _clean_up_after_run(config: AgentConfig) -> None:
     if kept := delete_run_files(config):
         names = _escape_control_characters(format_names(kept))
         print(f"These files stay here, since they may be the only copy, or are still needed: {names}")

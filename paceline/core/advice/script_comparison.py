@@ -29,7 +29,7 @@ class ScriptComparison:
         self._is_restarted = is_restarted
         self._host_by_rank = host_by_rank
         self._has_own_epochs = has_own_epochs
-        # Subject of a comparison, such as ("data", loader, ...) or ("weights", line, ...) -> {rank: reported hash}.
+        # Each rank's hash of each thing that is compared, such as a loader's data or a load of weights.
         self._hashes_by_subject: dict[tuple[object, ...], dict[int, int]] = {}
         self._epoch_by_rank = Counter[int]()
         self._num_steps_by_rank = Counter[int]()

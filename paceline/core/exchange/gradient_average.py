@@ -36,7 +36,7 @@ class LocalAverageReader:
         self._average: dict[int, Tensor] = {}
 
     def request(self, index: int) -> None:
-        """Raises ConfigError, since a remote worker may have sent ``index``."""
+        """Raises ConfigError for an invalid ``index``, which may come from a remote worker."""
         if index >= len(self._dist_optimizers) or self._dist_optimizers[index].step_synchronizer is None:
             raise ConfigError(f"optimizer {index} has no averaged gradient")
         dist_optimizer = self._dist_optimizers[index]

@@ -95,7 +95,7 @@ def line_reads_gradient(file: str, line: int) -> bool:
     return "grad" in _HARMLESS_PATTERN.sub("", linecache.getline(file, line) or "grad")
 
 
-def find_read_after(frames: Sequence[FrameType], reads: Collection[GradientRead]) -> GradientRead | None:
+def find_read_after_step(frames: Sequence[FrameType], reads: Collection[GradientRead]) -> GradientRead | None:
     """Returns a read that may follow the running step before ``zero_grad`` does, also in a function that is called
     there. ``frames``: the user's frames, innermost first."""
     for frame in frames:
@@ -175,8 +175,8 @@ def find_upcoming_steps(frames: Sequence[FrameType]) -> UpcomingSteps | None:
             elif not isinstance(statement, ast.With):
                 return None
             later = _later_siblings(code, statement)
-            if any(map(_takes_step, later)):
-                certain = [*filter(_takes_step, takewhile(lambda each: not _may_jump(each), later))]
+            if any(map(_calls_step, later)):
+                certain = [*filter(_calls_step, takewhile(lambda each: not _may_jump(each), later))]
                 return UpcomingSteps(depth, certain) if _are_same_for_all(conditions, loop_variables, frame) else None
             earlier = _siblings(code, statement)[: -len(later) - 1]
             conditions += [each.test for each in earlier if isinstance(each, ast.If) and _may_jump(each)]
@@ -185,7 +185,7 @@ def find_upcoming_steps(frames: Sequence[FrameType]) -> UpcomingSteps | None:
     return None
 
 
-def _takes_step(statement: ast.stmt) -> bool:
+def _calls_step(statement: ast.stmt) -> bool:
     return any(_calls(each, "step") for each in (statement.body if isinstance(statement, ast.For) else [statement]))
 
 

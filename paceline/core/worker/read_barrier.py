@@ -81,7 +81,7 @@ class ReadBarrier:
         is_flushing = is_same_round and run_state.wait_state[peer] == AWAITS_FINAL_AVERAGE
         synchronizers = (each.step_synchronizer for each in self._optimizers)
         if is_flushing or any(each.is_awaited_by_worker(peer) for each in synchronizers if each):
-            # After a ``break``, this worker would end its period before its next step anyway.
+            # After a ``break``, this worker must average its local steps before its next step anyway.
             return self._is_after_loop and any(run_state.loader_trained)
         is_ahead = position > own or any(
             each.memory.num_period_steps(peer, each.step + 1) > each.period.num_strides for each in self._optimizers

@@ -28,7 +28,7 @@ _MAX_PATH_LENGTH = 500
 
 
 def find_file_folders(dataset: Any) -> list[tuple[str, str]]:
-    """Returns the absolute folders, each with a suffix, in which the data set's strings name files."""
+    """Finds the file paths that a data set stores. Returns their absolute folders, each with a file extension."""
     work = getcwd()
     directories_by_kind = defaultdict[tuple[str, ...], list[str]](list)
     for path in _iter_paths(dataset):

@@ -1,4 +1,4 @@
-"""Compares the files of this machine's user with the first machine's, so that equal files need not travel."""
+"""Compares local files with the first machine's, so that equal files are not downloaded."""
 
 from __future__ import annotations
 

@@ -178,7 +178,7 @@ def _has_content(path: str, content: bytes) -> bool:
 
 
 def _has_other_checksum(path: str, checksum: str) -> bool:
-    """False if this machine lacks the file."""
+    """True if the local file has another checksum. False if it does not exist."""
     return (fingerprint := fingerprint_file(path)) is not None and fingerprint[0] != checksum
 
 

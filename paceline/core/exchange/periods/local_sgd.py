@@ -32,7 +32,7 @@ class LocalSGDPeriod(Period):
         self._own_values: list[torch.Tensor] | None = None  # while the script's model may hold the last average
 
     def step(self, push: PushMetadata) -> bool:
-        self._before_using_own_values()
+        self._restore_and_record_edits()
         if not self.num_steps:
             self._edited_at_start = {i: self._owner.replica.parameters[i].detach().clone() for i in self._edited}
         must_end = super().step(push)
@@ -42,13 +42,13 @@ class LocalSGDPeriod(Period):
 
     def _after_own_step(self, *, must_end: bool) -> None: ...
 
-    def _before_using_own_values(self) -> None:
+    def _restore_and_record_edits(self) -> None:
         self.restore_own_values()
         self._has_shown_last_average = False
         self._edited |= self._watcher.find_edited()
 
     def end(self) -> PushMetadata:
-        self._before_using_own_values()
+        self._restore_and_record_edits()
         is_exact = self._edited and self._totals.weight >= 0 and (self._pace.has_outer_step or not self.is_full)
         indices = range(len(self._owner.replica.parameter_names))
         self.exact_mask = bytes(index in self._edited for index in indices) if is_exact else b""
