@@ -12,7 +12,6 @@ import traceback
 from collections.abc import Callable
 
 from tests.simulation.batches import BATCHES, BatchWorld
-from tests.simulation.known import FAILING_SCHEDULES
 from tests.simulation.plans import GROUPS, OVERLAP, SCHEDULERS, WORLDS
 from tests.simulation.world import World
 
@@ -70,16 +69,13 @@ def main() -> int:
         for failure in pool.imap_unordered(try_schedule, jobs, chunksize=20):
             if failure is not None:
                 world, seed, failure_text = failure
-                if (world, seed) in FAILING_SCHEDULES:
-                    print(f"seed {seed} of world {world} fails, as tests/simulation/README.md says")
-                    continue
                 failures += 1
                 print(f"seed {seed} of world {world} fails:\n{failure_text}")
                 print(f"replay: {replay_command(world, seed)}", flush=True)
                 if not args.keep_going:
                     pool.terminate()
                     return 1
-    print(f"{args.schedules} schedules in {time.monotonic() - begun:.0f} s, {failures} failed unexpectedly")
+    print(f"{args.schedules} schedules in {time.monotonic() - begun:.0f} s, {failures} failed")
     return 1 if failures else 0
 
 

@@ -34,6 +34,3 @@ JOINERS_JOIN_WITHIN_THE_BOUND = True
 RESUMED_ARE_KILLED_AT_ONCE = True
 # A death gives back batches while a step that it is in is not over, and frees who waits for them at the tail.
 DEATHS_FREE_TAILS = True
-
-# Schedules of ``make simulate`` in which paceline's count is wrong, by world and seed. The README describes them.
-FAILING_SCHEDULES = {("schedulers", 9188)}

@@ -58,10 +58,8 @@ class ScheduleResizer:
         has_calls_in_batches = progress.periodic is not None and progress.periodic.num_epochs_with_calls > 0
         may_follow_run = progress.follows_run or has_calls_in_batches or not getattr(scheduler, "last_epoch", 0)
         has_other_length = may_follow_run and progress.size.length not in (0, size.length)
-        # A LambdaLR hides its total number of steps in a function, so it may depend on the loader's length.
-        has_function = any(hasattr(each, "lr_lambdas") for each in schedulers.with_nested(scheduler))
-        has_new_arguments = _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
-        may_be_sized = has_function or has_new_arguments
+        has_new_arguments = self._has_new_arguments(scheduler)
+        may_be_sized = has_new_arguments or _has_function(scheduler)
         if has_other_length and progress.follows_run and may_be_sized and replayer is None and self._checker:
             self._checker.warn_of_old_step_count(progress.size.length, size.length)
         if not has_other_length or replayer is None:
@@ -79,6 +77,22 @@ class ScheduleResizer:
         progress = progress._replace(call_lag=progress.call_lag + scheduler.last_epoch - steps)
         replayer.seek_to_step(steps, has_old_rate=True)
         return progress.resized(size, steps)
+
+    def resize_unused(self, scheduler: LRScheduler, progress: SchedulerProgress) -> SchedulerProgress:
+        """Like ``resize``, for the scheduler of a worker that had no batch before the checkpoint."""
+        size = self._size
+        if size is None or not size.num_extra_steps or id(scheduler) not in self._replayers:
+            return progress
+        may_be_sized = self._has_new_arguments(scheduler) or _has_function(scheduler)
+        return progress.resized_before_pattern(size, 0) if may_be_sized and not scheduler.last_epoch else progress
+
+    def _has_new_arguments(self, scheduler: LRScheduler) -> bool:
+        return _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
+
+
+def _has_function(scheduler: LRScheduler) -> bool:
+    """A LambdaLR hides its total number of steps in a function, so it may depend on the loader's length."""
+    return any(hasattr(each, "lr_lambdas") for each in schedulers.with_nested(scheduler))
 
 
 def _has_new_schedule_length(replayer: schedulers.SchedulerReplayer, ratio: float, *, if_flat: bool) -> bool:

@@ -156,11 +156,14 @@ class SchedulerTracker:
     def _init_progress(
         self, scheduler: LRScheduler, position: SchedulePosition, epoch_start: SchedulePosition, size: ScheduleSize
     ) -> None:
+        is_new = scheduler not in self._progress
         progress = self._progress.setdefault(scheduler, SchedulerProgress(position, is_warm_up=True, size=self._size))
         if size.is_by_length and size.initial_length and not progress.is_per_batch:
             steps = int(getattr(scheduler, "last_epoch", 0))
             periodic = progress.periodic or PatternProgress(epoch_start, steps, steps, 0)
             self._progress[scheduler] = progress._replace(periodic=periodic._replace(length=size.initial_length))
+        if is_new and self._resizer is not None:
+            self._progress[scheduler] = self._resizer.resize_unused(scheduler, self._progress[scheduler])
 
     def init_progress_after_empty_epoch(self, loader: int, epoch_start: SchedulePosition) -> None:
         """If this worker got no batch in the epoch, tracks new schedulers from its start so that they catch up."""
