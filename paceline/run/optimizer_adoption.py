@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import os
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -22,6 +23,7 @@ from paceline.core.params.step_collectives import stepping_class_name
 from paceline.core.patches import patch_list
 from paceline.core.worker.worker import Worker
 from paceline.run.step_references import call_before_unwrapped_steps
+from paceline.run.unwrapped_models import UnwrappedModelCheck
 
 _adopters = WeakSet["OptimizerAdopter"]()  # tests run several workers in one process
 
@@ -34,6 +36,8 @@ class OptimizerAdopter:
         self._models = models
         self._wrap = wrap
         self._pid = os.getpid()
+        self._thread_id = threading.get_ident()
+        self._unwrapped_models = UnwrappedModelCheck()
         self._wrapped = WeakSet[optim.Optimizer]()  # also those whose wrapping a pipeline has deferred
         # Optimizer that is not wrapped -> how many steps the script had taken when it was created.
         self._num_steps_by_unwrapped = WeakKeyDictionary[optim.Optimizer, int]()
@@ -107,8 +111,18 @@ class OptimizerAdopter:
 
     def before_step(self, optimizer: optim.Optimizer) -> None:
         """Leaves a wrapper such as Lookahead alone: it has begun its step, and will call the inner optimizer's."""
-        if self._is_candidate(optimizer) and inner_optimizers(optimizer) == [optimizer]:
+        if not self._is_unwrapped(optimizer) or inner_optimizers(optimizer) != [optimizer]:
+            return
+        if self._trained_parameters(optimizer):
             self._adopt_if_training(optimizer)
+        elif self._must_share_all_models and self._may_have_own_data:
+            self._unwrapped_models.before_step(optimizer, self._worker.script_loops.num_steps)
+
+    @property
+    def _must_share_all_models(self) -> bool:
+        """False on the main worker, which may train a model alone, and where workers may have models of their own."""
+        may_differ = self._is_divided_by_script or self._worker.job.allow_changes
+        return threading.get_ident() == self._thread_id and not (may_differ or self._worker.runtime.is_main)
 
     def _adopt_if_training(self, optimizer: optim.Optimizer) -> None:
         """Wraps the optimizer if its step would make the workers' models differ."""
@@ -128,9 +142,12 @@ class OptimizerAdopter:
         compute the same, or only one of them steps."""
         loaders = self._worker.script_loops.loaders.values()
         has_batch = any(each.is_open or (each.is_training and not each.has_stepped_in_loop) for each in loaders)
+        return has_batch or self._is_divided_by_script or not (loaders and self._worker.dist_optimizers)
+
+    @property
+    def _is_divided_by_script(self) -> bool:
         check = self._worker.runtime.unwrapped_check
-        is_divided_by_script = (check is not None and check.has_script_read_rank) or self._worker.job.data == "own"
-        return has_batch or is_divided_by_script or not (loaders and self._worker.dist_optimizers)
+        return (check is not None and check.has_script_read_rank) or self._worker.job.data == "own"
 
     def _adopt_if_supported(self, optimizer: optim.Optimizer) -> None:
         if not requires_closure(type(optimizer).step) or detect_closure_use(optimizer) is ClosureUse.ONCE:
@@ -149,11 +166,13 @@ class OptimizerAdopter:
         return outermost
 
     def _is_candidate(self, optimizer: optim.Optimizer) -> bool:
+        return self._is_unwrapped(optimizer) and bool(self._trained_parameters(optimizer))
+
+    def _is_unwrapped(self, optimizer: optim.Optimizer) -> bool:
         """False in a forked copy of the script, and for the optimizer that averages local steps."""
         return (
             optimizer not in self._wrapped
             and os.getpid() == self._pid
-            and bool(self._trained_parameters(optimizer))
             and not any(optimizer is each.global_optimizer for each in self._worker.dist_optimizers)
         )
 

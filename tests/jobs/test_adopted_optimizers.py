@@ -137,6 +137,30 @@ def test_inner_optimizer_of_meta_learning_stays_free(adapts_copy: bool) -> None:
     assert run_job(body) == [1, 1]
 
 
+def train_second_model(run: Any, before_step: Callable[[nn.Module, nn.Module], object] = lambda *_: True) -> None:
+    """Steps an unwrapped copy of the model in each batch for which ``before_step`` returns a true value."""
+    script = Script(run)
+    second = copy.deepcopy(_MODEL)
+    optimizer = optim.SGD(second.parameters(), lr=0.1)
+    for x, y in script.loader:
+        if before_step(second, script.model):
+            optimizer.zero_grad()
+            loss_of(second, x, y).backward()
+            optimizer.step()
+        script.step(x, y)
+
+
+def test_second_model_that_is_not_wrapped_is_refused() -> None:
+    with pytest.raises(ConfigError, match="trains a model that is not wrapped"):
+        run_job(train_second_model)
+
+
+def test_second_model_stays_free_if_it_is_reset_or_on_one_worker() -> None:
+    run_job(lambda run: train_second_model(run, lambda second, model: second.load_state_dict(model.state_dict())))
+    run_job(lambda run: train_second_model(run, lambda *_: run.is_main))
+    run_job(train_second_model, allow_changes=True)
+
+
 def test_one_worker_can_fine_tune_alone_on_other_data() -> None:
     def body(run: Any) -> int:
         script = Script(run)
