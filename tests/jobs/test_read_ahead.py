@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.core.epochs.batch_tracker import BatchTracker
+from paceline.errors import ConfigError
 from paceline.paces import parse_pace
 from tests.support.jobs.batch_readers import prefetching, read_all_first, skip_first_batch, train
 from tests.support.jobs.driver import run_job
@@ -58,6 +60,20 @@ def test_prefetched_batch_counts_when_trained(
     alone = train(None, read, samples, workers * BATCH)
     for result in run_job(lambda run: train(run, read, samples, BATCH), workers=workers, elsewhere=elsewhere):
         assert result == pytest.approx(alone, abs=1e-12)
+
+
+def read_in_thread(loader: Any) -> Iterator[Any]:
+    with ThreadPoolExecutor(1) as pool:
+        batches = iter(loader)
+        while (batch := pool.submit(next, batches, None).result()) is not None:
+            yield batch
+
+
+def test_thread_that_reads_wrapped_loader_is_refused_with_several_workers() -> None:
+    (result,) = run_job(lambda run: train(run, read_in_thread, 16, BATCH), workers=1)
+    assert result == pytest.approx(train(None, iter, 16, BATCH), abs=1e-12)
+    with pytest.raises(ConfigError, match="a thread reads the wrapped data loader"):
+        run_job(lambda run: train(run, read_in_thread, 16, BATCH))
 
 
 @pytest.mark.slow

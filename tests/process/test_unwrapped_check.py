@@ -66,9 +66,12 @@ AFTER_THE_WRAPS = {
         "train(optimizer, lambda: ([data.tensors[0][order[place : place + 2]]] for place in places))\n",
         [],
     ),
-    "a thread that reads ahead": (
-        "train(optimizer, lambda: ThreadPool(1).imap(list, loader))\n",
-        ["a thread reads the wrapped data loader while another trains"],
+    "evaluations on the training data": (
+        "for _ in range(2):\n"
+        "    train(optimizer)\n"
+        "    with torch.no_grad():\n"
+        "        sum(model(inputs).sum() for inputs, in loader)\n",
+        ["the loop at"],
     ),
     "next(iter(loader)) once, and evaluations that are summed": (
         "next(iter(loader))\n"
@@ -87,8 +90,6 @@ AFTER_THE_WRAPS = {
 def test_omissions_after_wrap_warn(what: str, runner: Runner) -> None:
     does, expected = AFTER_THE_WRAPS[what]
     script = """
-from multiprocessing.pool import ThreadPool
-
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 

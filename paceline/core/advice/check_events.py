@@ -9,7 +9,8 @@ from paceline.core.data.batch_sharder import BatchSharder
 
 
 class Check:
-    """Watches the script, and warns or reports to the launcher. It subscribes to an event by overriding its method.
+    """Watches the script, and warns, refuses it, or reports to the launcher. It subscribes to an event by overriding
+    its method.
 
     Events return nothing, so no decision of the worker depends on a check. ``index`` is an optimizer's number.
     """

@@ -6,7 +6,6 @@ the number of workers may adjust its schedules to it.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection, Sequence
 from typing import Any
 
@@ -21,11 +20,6 @@ _UNSUMMED_EVAL_WARNING = format_warning(
     why="the data loader of the evaluation is wrapped, so its batches are divided among the workers",
     fix="do not wrap that loader; or add up the results: correct, seen = run.sum(correct, seen); for F1 or AUROC: "
     "scores, targets = run.gather(scores, targets)",
-)
-_READER_THREAD_WARNING = format_warning(
-    "a thread reads the wrapped data loader while another trains, so some steps may miss this worker's gradient",
-    why="the other workers do not wait for a worker whose loader has no more batches",
-    fix="wrap what the training loop iterates over: loader = run.wrap(Prefetcher(DataLoader(...)))",
 )
 
 
@@ -93,21 +87,17 @@ class UnwrappedCheck:
         *,
         at_end: bool,
         is_stopped: bool = False,
-        reader_thread_id: int | None = None,
         active_loaders: Collection[int] = (),
     ) -> list[str]:
         """Returns new warnings about the loops and the schedule. Call it after each step, and
-        ``at_end`` of the script. ``num_loaders``: number of wrapped loaders. ``reader_thread_id``: the thread that
-        reads them. ``active_loaders``: the loaders that the script is iterating over. ``is_stopped``: a stop rule or
-        Ctrl-C has ended training."""
-        has_reader_thread = reader_thread_id not in (None, threading.get_ident())
-        warnings = [_READER_THREAD_WARNING] * has_reader_thread
+        ``at_end`` of the script. ``num_loaders``: number of wrapped loaders. ``active_loaders``: the loaders that the
+        script is iterating over. ``is_stopped``: a stop rule or Ctrl-C has ended training."""
+        warnings = list[str]()
         if not is_stopped:
             warnings += self._overlong_lr_schedule_warnings(dist_optimizers, progress, at_end=at_end)
-        if progress.num_worker_steps > self._steps_at_last_shard_loop_check and not (has_reader_thread or at_end):
+        if progress.num_worker_steps > self._steps_at_last_shard_loop_check and not at_end:
             warnings += self._shard_only_loop_warnings(progress, active_loaders)
-        is_not_summed = self._is_evaluation_unsummed(num_loaders, progress, at_end=at_end)
-        if is_not_summed and not has_reader_thread:
+        if self._is_evaluation_unsummed(num_loaders, progress, at_end=at_end):
             warnings.append(_UNSUMMED_EVAL_WARNING)
         if not warnings:
             return []
@@ -147,7 +137,8 @@ class UnwrappedCheck:
         evaluated = self._context.run_state.loader_evaluated
         trained = self._context.run_state.loader_trained
         if at_end:
-            return 1 in evaluated[:num_loaders]
+            loaders = (each for each in range(num_loaders) if evaluated[each] == 1)
+            return any(not (trained[each] and self.has_warned_of_shard_only_loop) for each in loaders)
         if self._has_unsummed_eval:  # the user was warned already
             return False
         # The script trains again after an evaluation. Warn if it has not added up the results over the workers.

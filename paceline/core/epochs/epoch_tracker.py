@@ -7,7 +7,6 @@ makes workers wait for each other at an epoch's end, and ``membership.py`` lets 
 
 from __future__ import annotations
 
-import threading
 from types import SimpleNamespace
 
 from paceline.core.epochs.batch_tracker import BatchTracker
@@ -59,7 +58,7 @@ class EpochTracker:
         self._grad_version = 0  # version counter of the gradients, as last reported; each backward pass changes it
         # Queue of the loops that the script has just left with ``break``: (loader, version counter of the gradients).
         self._loops_left_by_break: list[tuple[int, int]] = []
-        self.reader_thread_id: int | None = None  # ID of the thread that began the last loop; None before the first
+        self.has_begun_loop = False
         self.loop_calls: LoopCalls = SimpleNamespace(
             on_step_boundary=self.on_step_boundary,
             leave_within_epoch=self.leave_within_epoch,
@@ -149,7 +148,7 @@ class EpochTracker:
         if self._termination.has_left_run:
             return False, 0, False
         self.replay.warn_of_unused_checkpoint()
-        self.reader_thread_id = threading.get_ident()
+        self.has_begun_loop = True
         self.finish_loops_left_by_break()
         self.count_trained_peeks_as_epochs(loader)
         self._move_script_into_loop(loader, is_training=is_training)

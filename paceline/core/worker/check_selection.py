@@ -9,6 +9,7 @@ from paceline.core.advice.check_events import Check, CheckList
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.last_batch_check import LastBatchCheck
 from paceline.core.advice.lost_optimizer_check import LostOptimizerCheck
+from paceline.core.advice.reader_thread_check import ReaderThreadCheck
 from paceline.core.advice.schedule_end_check import ScheduleEndCheck
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
@@ -26,6 +27,8 @@ def select_checks(runtime: WorkerRuntime, sharders: Mapping[int, BatchSharder], 
         LastBatchCheck(sharders, runtime.show_notice),
         ScheduleEndCheck(runtime, sharders, setup),
     ]
+    if not job.is_ddp_script:
+        checks.append(ReaderThreadCheck(lambda: runtime.num_workers))
     if job.workers > 1:
         checks.append(DuplicateGradientCheck(runtime.dist_optimizers, runtime.report_gradient_fingerprint))
         if job.data == "shared" and not restart_reason:  # a restart restores the data's order only within the loop
