@@ -12,7 +12,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from torch import Tensor, nn, optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
@@ -25,7 +25,7 @@ from paceline.core.worker.worker import Worker
 from paceline.run.step_references import call_before_unwrapped_steps
 from paceline.run.unwrapped_models import UnwrappedModelCheck
 
-_adopters = WeakSet["OptimizerAdopter"]()  # tests run several workers in one process
+_adopter_by_thread = WeakValueDictionary[int, "OptimizerAdopter"]()  # tests run several workers in one process
 
 
 class OptimizerAdopter:
@@ -36,7 +36,6 @@ class OptimizerAdopter:
         self._models = models
         self._wrap = wrap
         self._pid = os.getpid()
-        self._thread_id = threading.get_ident()
         self._unwrapped_models = UnwrappedModelCheck()
         self._wrapped = WeakSet[optim.Optimizer]()  # also those whose wrapping a pipeline has deferred
         # Optimizer that is not wrapped -> how many steps the script had taken when it was created.
@@ -48,8 +47,8 @@ class OptimizerAdopter:
 
     def before_wrap(self, objects: Iterable[Any]) -> None:
         """Receives the arguments of each ``run.wrap``."""
-        if self not in _adopters:
-            _adopters.add(self)
+        if _find_adopter() is not self:
+            _adopter_by_thread[threading.get_ident()] = self
             patch_list.ADOPTED_OPTIMIZERS.wrap("__init__", _init_and_watch)
             for item in gc.get_objects():
                 if issubclass(type(item), optim.Optimizer) and "param_groups" in vars(item):
@@ -122,7 +121,7 @@ class OptimizerAdopter:
     def _must_share_all_models(self) -> bool:
         """False on the main worker, which may train a model alone, and where workers may have models of their own."""
         may_differ = self._is_divided_by_script or self._worker.job.allow_changes
-        return threading.get_ident() == self._thread_id and not (may_differ or self._worker.runtime.is_main)
+        return not (may_differ or self._worker.runtime.is_main)
 
     def _adopt_if_training(self, optimizer: optim.Optimizer) -> None:
         """Wraps the optimizer if its step would make the workers' models differ."""
@@ -195,12 +194,16 @@ def _init_and_watch(original: Callable[..., None], optimizer: optim.Optimizer, *
 
 @_disable_dynamo
 def _watch(optimizer: optim.Optimizer) -> None:
-    if not stepping_class_name.get():  # else it is a part of the wrapped optimizer that is stepping
-        for adopter in list(_adopters):
-            adopter.watch(optimizer)
+    # During a wrapped optimizer's step, a new optimizer is a part of that one.
+    if not stepping_class_name.get() and (adopter := _find_adopter()) is not None:
+        adopter.watch(optimizer)
 
 
 def _before_unwrapped_step(optimizer: optim.Optimizer) -> None:
-    if not stepping_class_name.get():
-        for adopter in list(_adopters):
-            adopter.before_step(optimizer)
+    if not stepping_class_name.get() and (adopter := _find_adopter()) is not None:
+        adopter.before_step(optimizer)
+
+
+def _find_adopter() -> OptimizerAdopter | None:
+    """Returns that of this thread, or else that of the main thread."""
+    return _adopter_by_thread.get(threading.get_ident()) or _adopter_by_thread.get(threading.main_thread().ident or 0)
