@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 from torch import Tensor, nn, optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 
+from paceline.core.interpreter.live_objects import list_instances
 from paceline.core.params.closure_probe import ClosureUse, check_required_closure, detect_closure_use
 from paceline.core.params.optimizers import inner_optimizers, parameter_set, requires_closure
 from paceline.core.params.step_collectives import stepping_class_name
@@ -50,9 +51,9 @@ class OptimizerAdopter:
         if _find_adopter() is not self:
             _adopter_by_thread[threading.get_ident()] = self
             patch_list.ADOPTED_OPTIMIZERS.wrap("__init__", _init_and_watch)
-            for item in gc.get_objects():
-                if issubclass(type(item), optim.Optimizer) and "param_groups" in vars(item):
-                    self.watch(item)
+            for optimizer in list_instances(optim.Optimizer):
+                if "param_groups" in vars(optimizer):
+                    self.watch(optimizer)
         for item in objects:
             if isinstance(item, optim.Optimizer):
                 for each in [item, *inner_optimizers(item)]:
