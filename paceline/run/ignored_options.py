@@ -7,9 +7,9 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from paceline.config import FIELD_ALIASES, Job, option_name
+from paceline.config import Job, option_name
 from paceline.core.process.process_context import ProcessContext
-from paceline.errors import UsageError, format_warning
+from paceline.errors import UsageError
 from paceline.system.shell_words import join_words
 
 # Options that change the result even with a single process.
@@ -39,21 +39,10 @@ def refuse_options_ignored_by_launcher(options: Mapping[str, Any], context: Proc
         raise _ignored_options_error(ignored, "paceline run")
 
 
-def refuse_options_ignored_standalone(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
-    """Raises UsageError for a script that was started with plain ``python``. A PACELINE_* variable gets only a warning,
-    since the script may have inherited it from a run."""
+def refuse_options_ignored_standalone(options: Mapping[str, Any]) -> None:
+    """Raises UsageError for a script that was started with plain ``python``."""
     if ignored := {name: options[name] for name in _SINGLE_PROCESS_OPTIONS if options.get(name) is not None}:
         raise _ignored_options_error(ignored, "paceline run --workers 1")
-    variables = {
-        FIELD_ALIASES.get(name, name): environment[variable]
-        for name in (*_SINGLE_PROCESS_OPTIONS, *map(option_name, _SINGLE_PROCESS_OPTIONS))
-        if (variable := f"PACELINE_{name.upper()}") in environment
-    }
-    if variables:
-        what = f"the script trains without {' and '.join(map(option_name, variables))}"
-        why = "started with plain python, it reads no PACELINE_ variable"
-        text = format_warning(what, why=why, fix=f"paceline run --workers 1 {_format_flags(variables)}")
-        sys.stderr.write(f"paceline: {text}\n")
 
 
 def _ignored_options_error(options: Mapping[str, Any], command: str) -> UsageError:

@@ -31,9 +31,8 @@ def test_secrets_stay_and_sharded_results_reach_first_machine(start_user) -> Non
     command = f"paceline run --hosts {user.hosts} --trust-network --exclude-files local_settings.py sharded.py"
     for _ in range(2):
         running = user.type(command).end()
-        running.wait_for("the script needs local_settings.py")
         running.wait_for("merged 2")
-        assert not re.search("stay on other machines|warning: (?!the script needs)", running.output), running.output
+        assert not re.search("stay on other machines|warning: ", running.output), running.output
     user.machines.await_all_exited()
     assert list_files_with_secret(user, 1) == []
     state = {"weight": torch.empty(8, 8)}

@@ -52,7 +52,7 @@ def _list_packages(job: Job) -> list[str]:
 def format_copies(copies: Mapping[str, Sequence[str]], job: Job, program: Script) -> Iterator[str]:
     if not copies:
         return
-    yield from file_planner.file_option_warnings(job, list_modules(program))
+    yield from file_planner.file_option_warnings(job)
     yield "would copy to each machine that lacks them:"
     yield from ["  this Python with its packages"] * (job.engine == "ssh")
     yield from (f"  {_format_path(path, has_hidden_files=False)}" for path in copies["packages"])

@@ -211,7 +211,7 @@ def train_via_ray_or_ssh(
 
     def open_cluster(console: Console) -> None:
         before_training(console)
-        console.log(*file_option_warnings(job, list_modules(program)))
+        console.log(*file_option_warnings(job))
         cluster.open(console.log)
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:

@@ -20,7 +20,7 @@ from paceline.core.process.referenced_files import is_user_path
 from paceline.core.process.script_source import MAX_FULLY_PARSED_BYTES
 from paceline.core.process.source_inputs import SourceInputs
 from paceline.core.process.user_traceback import is_user_file
-from paceline.errors import format_names, format_warning
+from paceline.errors import format_warning
 from paceline.events import RunInfo
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, decide_copy_time, is_withheld, walk_files
 from paceline.hosts.files.listed_paths import add_listed_paths
@@ -113,20 +113,13 @@ def iter_first_copy(plan: FilePlan) -> Iterator[str]:
         yield from (each.path for each in walk_files(path, UNLIMITED_DEPTH, is_copied) if not each.is_directory)
 
 
-def file_option_warnings(job: Job, modules: Sequence[str]) -> list[str]:
-    """Returns warnings for an included file that is missing, and for a needed file that is excluded. Neither is an
-    error: the script may save the former later, and other machines may have the latter."""
-    warnings = [
+def file_option_warnings(job: Job) -> list[str]:
+    """Returns a warning for each included file that is missing. That is no error: the script may save it later."""
+    return [
         format_warning(f"--include-files names {pattern}, which this machine does not have")
         for pattern in job.include_files
         if not any(map(os.path.exists, _expand_pattern(pattern)))
     ]
-    needed = map(abspath, [*modules, *filter(None, [job.begin_with])])
-    if names := [relpath(path) for path in needed if is_withheld_by_job(job, path)]:
-        what = f"the script needs {format_names(names)}, which other machines do not get"
-        fix = "put it on each machine yourself, or remove it from --exclude-files"
-        warnings.append(format_warning(what, why="--exclude-files names it", fix=fix))
-    return warnings
 
 
 def withhold_private_files(snapshot: FileSnapshot, plan: FilePlan) -> FileSnapshot:

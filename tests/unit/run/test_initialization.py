@@ -44,19 +44,7 @@ def test_single_torchrun_process_counts_as_rank(environment: dict[str, str], is_
     assert is_distributed_rank(environment) == is_one
 
 
-@pytest.mark.parametrize(
-    ("options", "environment", "expected"),
-    [
-        ({"pace": "async"}, {"PACELINE_PACE": "async", "PACELINE_JOB_KEY_FILE": "job.key"}, ""),  # same result alone
-        ({}, {"PACELINE_EPOCHS": "3"}, "without epochs\n"),
-    ],
-)
-def test_standalone_script_refuses_ignored_arguments_and_names_ignored_variables(
-    options: dict[str, object], environment: dict[str, str], expected: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    refuse_options_ignored_standalone(options, environment)
-    stderr = capsys.readouterr().err
-    assert expected in stderr
-    assert bool(stderr) == bool(expected)
+def test_standalone_script_refuses_ignored_arguments_that_change_result() -> None:
+    refuse_options_ignored_standalone({"pace": "async"})
     with pytest.raises(UsageError, match=r"paceline run --workers 1 --clip 1\.0 "):
-        refuse_options_ignored_standalone({**options, "clip": 1.0}, environment)
+        refuse_options_ignored_standalone({"pace": "async", "clip": 1.0})

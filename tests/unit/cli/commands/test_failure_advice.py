@@ -73,6 +73,8 @@ def test_missing_module_is_to_be_installed_or_included() -> None:
     assert find_fix(text.replace("absent", "numpy")) == pinned
     Path("own").mkdir()
     assert find_fix(text.replace("absent", "own")) == "add --include-files own"
+    excluding = Job("train", engine="ssh", hosts="localhost,desk", exclude_files=("own",))
+    assert find_fix(text.replace("absent", "own"), excluding).startswith("put it on desk yourself")
 
 
 @pytest.mark.slow

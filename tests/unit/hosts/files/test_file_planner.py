@@ -16,7 +16,6 @@ from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.core.process.process_config import encode_job
 from paceline.hosts.files.file_listing import decide_copy_time
 from paceline.hosts.files.file_planner import (
-    file_option_warnings,
     is_withheld_by_job,
     plan_files,
     withhold_private_files,
@@ -185,7 +184,7 @@ def test_other_things_named_token_travel():
     assert select_served("", names, include_files=("data/token",)) == names
 
 
-def test_excluded_module_stays_and_gets_warning():
+def test_excluded_module_stays():
     create_files("local_settings.py")
     assert copied_first("import local_settings") == ["local_settings.py"]
     assert copied_first("import local_settings", exclude_files=("local_*",)) == []
@@ -193,8 +192,6 @@ def test_excluded_module_stays_and_gets_warning():
     plan = plan_files(job, snapshot, modules)
     sent = {*describe_project(modules, (), plan).sources, *withhold_private_files(snapshot, plan).contents}
     assert sent == {os.path.abspath("train.py")}
-    (warning,) = file_option_warnings(job, modules)
-    assert "the script needs local_settings.py" in warning
 
 
 @pytest.mark.parametrize("data", ["shared", "own"])
