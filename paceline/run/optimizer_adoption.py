@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import gc
 import os
-import threading
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
+from threading import Thread, current_thread, main_thread
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from torch import Tensor, nn, optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
@@ -26,7 +27,9 @@ from paceline.core.worker.worker import Worker
 from paceline.run.step_references import call_before_unwrapped_steps
 from paceline.run.unwrapped_models import UnwrappedModelCheck
 
-_adopter_by_thread = WeakValueDictionary[int, "OptimizerAdopter"]()  # tests run several workers in one process
+# Tests run many workers in one process, each in its own thread.
+_adopter_by_thread = WeakValueDictionary[Thread, "OptimizerAdopter"]()
+_created_by_thread = WeakKeyDictionary[Thread, WeakSet[optim.Optimizer]]()  # until the thread has an adopter
 
 
 class OptimizerAdopter:
@@ -49,11 +52,11 @@ class OptimizerAdopter:
     def before_wrap(self, objects: Iterable[Any]) -> None:
         """Receives the arguments of each ``run.wrap``."""
         if _find_adopter() is not self:
-            _adopter_by_thread[threading.get_ident()] = self
+            _adopter_by_thread[current_thread()] = self
             patch_list.ADOPTED_OPTIMIZERS.wrap("__init__", _init_and_watch)
-            for optimizer in list_instances(optim.Optimizer):
-                if "param_groups" in vars(optimizer):
-                    self.watch(optimizer)
+            earlier = filter(None, (reference() for reference in _list_optimizers_before_patch()))
+            for optimizer in (*earlier, *_created_by_thread.pop(current_thread(), ())):
+                self.watch(optimizer)
         for item in objects:
             if isinstance(item, optim.Optimizer):
                 for each in [item, *inner_optimizers(item)]:
@@ -71,8 +74,8 @@ class OptimizerAdopter:
         for optimizer in list(self._num_steps_by_unwrapped):
             parameters = self._trained_parameters(optimizer)
             was_unfrozen = len(parameters) > self._num_trained_by_unwrapped.get(optimizer, len(parameters))
-            has_successor = any(not parameters.isdisjoint(parameter_set(each)) for each in created)
-            if was_unfrozen and not has_successor and self._find_owner(parameters) is None:
+            successors = (each for each in created if not parameters.isdisjoint(parameter_set(each)))
+            if was_unfrozen and not any(successors) and self._find_owner(parameters) is None:
                 self._new.add(optimizer)
             self._num_trained_by_unwrapped[optimizer] = len(parameters)
         if self._list_candidates(self._new):
@@ -188,6 +191,12 @@ class OptimizerAdopter:
         return None if parameters.difference(*map(parameter_set, owners)) else owners[-1]
 
 
+@cache
+def _list_optimizers_before_patch() -> list[ref[optim.Optimizer]]:
+    """Searches the whole heap, which takes a tenth of a second or more."""
+    return [ref(each) for each in list_instances(optim.Optimizer) if "param_groups" in vars(each)]
+
+
 def _init_and_watch(original: Callable[..., None], optimizer: optim.Optimizer, *args: Any, **kwargs: Any) -> None:
     original(optimizer, *args, **kwargs)
     _watch(optimizer)
@@ -195,8 +204,11 @@ def _init_and_watch(original: Callable[..., None], optimizer: optim.Optimizer, *
 
 @_disable_dynamo
 def _watch(optimizer: optim.Optimizer) -> None:
-    # During a wrapped optimizer's step, a new optimizer is a part of that one.
-    if not stepping_class_name.get() and (adopter := _find_adopter()) is not None:
+    if stepping_class_name.get():  # it is a part of the wrapped optimizer that is stepping
+        return
+    if (adopter := _find_adopter()) is None:
+        _created_by_thread.setdefault(current_thread(), WeakSet()).add(optimizer)
+    else:
         adopter.watch(optimizer)
 
 
@@ -207,4 +219,4 @@ def _before_unwrapped_step(optimizer: optim.Optimizer) -> None:
 
 def _find_adopter() -> OptimizerAdopter | None:
     """Returns that of this thread, or else that of the main thread."""
-    return _adopter_by_thread.get(threading.get_ident()) or _adopter_by_thread.get(threading.main_thread().ident or 0)
+    return _adopter_by_thread.get(current_thread()) or _adopter_by_thread.get(main_thread())
