@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import operator
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -160,8 +161,16 @@ def test_pruned_weights_stay_zero_with_local_steps(pace: str, hosts: Sequence[st
 @pytest.mark.parametrize("elsewhere", [False, True])
 @pytest.mark.parametrize("pace", ["bounded:0", "async:4"])
 def test_edit_that_would_be_lost_is_refused(pace: str, elsewhere: bool) -> None:
+    both_have_stepped = threading.Barrier(2, timeout=60)
+
+    def decay_together(model: nn.Module, step: int) -> None:
+        """Workers that take turns would lose no edit."""
+        decay(model, step)
+        if step == 0:
+            both_have_stepped.wait()
+
     with pytest.raises(ConfigError, match="changes parameters outside"):
-        run_job(lambda run: train(run, decay, 2), workers=2, pace=parse_pace(pace), elsewhere=elsewhere)
+        run_job(lambda run: train(run, decay_together, 2), workers=2, pace=parse_pace(pace), elsewhere=elsewhere)
 
 
 TABLE_EDITS: dict[str, Callable[[Any], object]] = {
