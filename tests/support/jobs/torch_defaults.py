@@ -91,7 +91,7 @@ def _is_called_from(directories: tuple[str, ...], *, unless: tuple[str, ...]) ->
     frame: Any = sys._getframe()
     while frame is not None:
         file = frame.f_code.co_filename
-        passes_call_on = file.endswith(_PASS_CALLS_ON) or frame.f_code.co_name == "_step_with_scaled_lr"
+        passes_call_on = file.endswith(_PASS_CALLS_ON) or frame.f_code.co_name == "_step_with_scaling"
         if file.startswith(directories + unless) and not passes_call_on:
             return not file.startswith(unless)
         frame = frame.f_back
