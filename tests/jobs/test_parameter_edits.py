@@ -183,6 +183,7 @@ TABLE_EDITS: dict[str, Callable[[Any], object]] = {
 
 @pytest.mark.parametrize("edit", TABLE_EDITS)
 @pytest.mark.parametrize("options", [{}, {"pace": Async()}, {"elsewhere": True, "hosts": ("", "b")}], ids=str)
+@pytest.mark.local_workers
 def test_edit_of_sparse_table_is_applied_once(options: dict[str, Any], edit: str) -> None:
     def body(run: Any) -> float:
         table = nn.Embedding.from_pretrained(torch.ones(2, 1), freeze=False, sparse=True)
