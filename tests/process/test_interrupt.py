@@ -86,6 +86,18 @@ def test_script_signal_handler_is_respected(runner: Runner) -> None:
 
 
 @pytest.mark.slow
+def test_script_signal_handler_may_end_workers_in_different_epochs(runner: Runner) -> None:
+    script = ENDLESS.replace("lambda *_: sys.exit()", "lambda *_: last_steps.append(run.step + 30 * (run.rank == 0))")
+    script = script.replace("atexit.register", "last_steps = []\natexit.register")
+    script = script.replace("    while True:", "    while not last_steps or run.step < last_steps[0]:")
+    running = runner.start_run(script)
+    running.wait_for_output("round 20\n")
+    running.signal(signal.SIGUSR1)
+    ended = running.end()
+    assert (ended.code, "stopped after epoch" in ended.err) == (0, False), ended.err
+
+
+@pytest.mark.slow
 def test_sigterm_to_all_processes_saves_checkpoint(runner: Runner) -> None:
     """As by SLURM and systemd, which do not only end the process that they have started."""
     loads_in_processes = ENDLESS.replace("batch_size=4", "batch_size=4, num_workers=1")

@@ -28,7 +28,7 @@ class ScriptComparison:
     ) -> None:
         self._is_restarted = is_restarted
         self._host_by_rank = host_by_rank
-        self._has_own_epochs = has_own_epochs
+        self.has_own_epochs = has_own_epochs
         # Each rank's hash of each thing that is compared, such as a loader's data or a load of weights.
         self._hashes_by_subject: dict[tuple[object, ...], dict[int, int]] = {}
         self._epoch_by_rank = Counter[int]()
@@ -43,7 +43,7 @@ class ScriptComparison:
                 difference = self._compare_data(rank, message)
             case messages.WeightsLoaded():
                 difference = self._compare_loaded_weights(rank, message)
-            case messages.StepMetrics() if not self._has_own_epochs:
+            case messages.StepMetrics() if not self.has_own_epochs:
                 difference = self._compare_epochs(rank, message)
             case messages.ScriptFinished() if self._epoch_by_rank[rank]:
                 self._finished_ranks.append(rank)
