@@ -118,13 +118,13 @@ class OptimizerAdopter:
             return
         if self._trained_parameters(optimizer):
             self._adopt_if_training(optimizer)
-        elif self._must_share_all_models and self._may_have_own_data:
+        elif self._should_check_unwrapped_models and self._may_have_own_data:
             self._unwrapped_models.before_step(optimizer, self._worker.script_loops.num_steps)
 
     @property
-    def _must_share_all_models(self) -> bool:
+    def _should_check_unwrapped_models(self) -> bool:
         """False on the main worker, which may train a model alone, and where workers may have models of their own."""
-        may_differ = self._is_divided_by_script or self._worker.job.allow_changes
+        may_differ = self._script_may_shard_data or self._worker.job.allow_changes
         return not (may_differ or self._worker.runtime.is_main)
 
     def _adopt_if_training(self, optimizer: optim.Optimizer) -> None:
@@ -145,10 +145,10 @@ class OptimizerAdopter:
         compute the same, or only one of them steps."""
         loaders = self._worker.script_loops.loaders.values()
         has_batch = any(each.is_open or (each.is_training and not each.has_stepped_in_loop) for each in loaders)
-        return has_batch or self._is_divided_by_script or not (loaders and self._worker.dist_optimizers)
+        return has_batch or self._script_may_shard_data or not (loaders and self._worker.dist_optimizers)
 
     @property
-    def _is_divided_by_script(self) -> bool:
+    def _script_may_shard_data(self) -> bool:
         check = self._worker.runtime.unwrapped_check
         return (check is not None and check.has_script_read_rank) or self._worker.job.data == "own"
 

@@ -1,4 +1,4 @@
-"""Refuses a second model that trains on the worker's own batches, but that the script has not wrapped.
+"""Refuses a script that trains a second model without wrapping it, since each worker would train its own copy.
 
 Such a model keeps its weights from one step of the run to the next. A copy in meta-learning does not, since the script
 resets it, and neither does an input that is optimized for one batch.
@@ -18,15 +18,15 @@ from paceline.errors import ConfigError
 
 
 @dataclass
-class _Update:
-    """Some values of one parameter, around an optimizer's latest step."""
+class _ParameterSample:
+    """A sample of one parameter's values, taken before and after the optimizer's last step."""
 
     parameter: nn.Parameter
     before: Tensor
     after: Tensor | None = None
 
-    def is_kept(self) -> bool:
-        """True if the parameter still has most of the values that the step has changed."""
+    def has_kept_update(self) -> bool:
+        """True if most values that the step updated are still there, so the script has not reset the parameter."""
         now = sample_values(self.parameter)
         if self.after is None or not self.before.shape == self.after.shape == now.shape:
             return False
@@ -37,30 +37,30 @@ class _Update:
 class UnwrappedModelCheck:
     def __init__(self) -> None:
         self._last_step_by_optimizer = WeakKeyDictionary[optim.Optimizer, int]()
-        self._update_by_optimizer = WeakKeyDictionary[optim.Optimizer, _Update]()
+        self._sample_by_optimizer = WeakKeyDictionary[optim.Optimizer, _ParameterSample]()
 
     def before_step(self, optimizer: optim.Optimizer, num_steps: int) -> None:
         """Raises ConfigError. ``optimizer`` has no parameter of a wrapped model. ``num_steps``: how often the script
         has stepped its wrapped optimizers."""
         is_later_step = self._last_step_by_optimizer.get(optimizer, num_steps) != num_steps
         self._last_step_by_optimizer[optimizer] = num_steps
-        update = self._update_by_optimizer.get(optimizer)
-        if update is not None and is_later_step and update.is_kept():
+        sample = self._sample_by_optimizer.get(optimizer)
+        if sample is not None and is_later_step and sample.has_kept_update():
             raise ConfigError(
                 f"the {type(optimizer).__name__} at {script_call_site()[1]} trains a model that is not wrapped",
                 why="each worker would train its own copy of that model, on its share of the batches",
                 fix="pass that model and its optimizer to wrap too; to train anyway: --allow-changes",
             )
         # An optimizer that lives for one step costs nothing.
-        if (update is not None or is_later_step) and (parameter := _last_trained_parameter(optimizer)) is not None:
-            if update is None:
+        if (sample is not None or is_later_step) and (parameter := _last_trained_parameter(optimizer)) is not None:
+            if sample is None:
                 optimizer.register_step_post_hook(self._after_step)
-            self._update_by_optimizer[optimizer] = _Update(parameter, sample_values(parameter).clone())
+            self._sample_by_optimizer[optimizer] = _ParameterSample(parameter, sample_values(parameter).clone())
 
     @_disable_dynamo
     def _after_step(self, optimizer: optim.Optimizer, *_: object) -> None:
-        update = self._update_by_optimizer[optimizer]
-        update.after = sample_values(update.parameter).clone()
+        sample = self._sample_by_optimizer[optimizer]
+        sample.after = sample_values(sample.parameter).clone()
 
 
 def _last_trained_parameter(optimizer: optim.Optimizer) -> nn.Parameter | None:

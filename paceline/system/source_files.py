@@ -16,11 +16,11 @@ def parse_source_file(path: str) -> ast.Module:
 
     Every thread gets the same tree, since callers compare its nodes by identity."""
     with _lock:
-        return _parse(path)
+        return _parse_cached(path)
 
 
 @cache
-def _parse(path: str) -> ast.Module:
+def _parse_cached(path: str) -> ast.Module:
     try:
         with warnings.catch_warnings(action="ignore"):  # Python already showed these warnings when it compiled the file
             return ast.parse("".join(linecache.getlines(path)))

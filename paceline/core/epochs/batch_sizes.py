@@ -110,7 +110,7 @@ class BatchSizeBalancer:
                     is_resharded=sharding_id > 0,
                     lost=lost,
                 )
-                # Another worker may have chosen the first sizes before it knew that they may differ.
+                # A peer may have chosen equal sizes for the first batch, before it knew that it can balance them.
                 is_tentative = bool(self._trial_step_times_s) and not global_batch and tuple(sizes) == tuple(equal)
                 num_idle_steps = self._count_idle_steps(present, max(equal))
                 stop = global_batches.hold_batch_sizes(

@@ -112,13 +112,15 @@ def find_read_after_step(frames: Sequence[FrameType], reads: Collection[Gradient
             lines = {node.lineno for node in nodes if isinstance(node, ast.Attribute) and node.attr == "grad"}
             called = {_called_name(node) for node in nodes}
             for read in reads:
-                is_called = not called.isdisjoint(_list_names(read, file)) and not _is_imported_by_rank(read, frames)
+                is_called = not called.isdisjoint(_list_callee_names(read, file)) and not _is_imported_by_rank(
+                    read, frames
+                )
                 if is_called or (read.file == file and read.line in lines):
                     return read
     return None
 
 
-def _list_names(read: GradientRead, file: str) -> set[str]:
+def _list_callee_names(read: GradientRead, file: str) -> set[str]:
     """Returns the names by which code in ``file`` may call the read's function. Another file cannot name a nested
     function, and its ``step`` or ``backward`` is nearly always torch's."""
     if read.file == file:

@@ -1,4 +1,4 @@
-"""Finds the objects of a class among all that the garbage collector tracks."""
+"""Lists the live instances of a class, through the garbage collector."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class ScheduleResizer:
         may_follow_run = progress.follows_run or has_calls_in_batches or not getattr(scheduler, "last_epoch", 0)
         has_other_length = may_follow_run and progress.size.length not in (0, size.length)
         has_new_arguments = self._has_new_arguments(scheduler)
-        may_be_sized = has_new_arguments or _has_function(scheduler)
+        may_be_sized = has_new_arguments or _has_lr_lambda(scheduler)
         if has_other_length and progress.follows_run and may_be_sized and replayer is None and self._checker:
             self._checker.warn_of_old_step_count(progress.size.length, size.length)
         if not has_other_length or replayer is None:
@@ -78,19 +78,19 @@ class ScheduleResizer:
         replayer.seek_to_step(steps, has_old_rate=True)
         return progress.resized(size, steps)
 
-    def resize_unused(self, scheduler: LRScheduler, progress: SchedulerProgress) -> SchedulerProgress:
+    def resize_before_first_batch(self, scheduler: LRScheduler, progress: SchedulerProgress) -> SchedulerProgress:
         """Like ``resize``, for the scheduler of a worker that had no batch before the checkpoint."""
         size = self._size
         if size is None or not size.num_extra_steps or id(scheduler) not in self._replayers:
             return progress
-        may_be_sized = self._has_new_arguments(scheduler) or _has_function(scheduler)
+        may_be_sized = self._has_new_arguments(scheduler) or _has_lr_lambda(scheduler)
         return progress.resized_before_pattern(size, 0) if may_be_sized and not scheduler.last_epoch else progress
 
     def _has_new_arguments(self, scheduler: LRScheduler) -> bool:
         return _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
 
 
-def _has_function(scheduler: LRScheduler) -> bool:
+def _has_lr_lambda(scheduler: LRScheduler) -> bool:
     """A LambdaLR hides its total number of steps in a function, so it may depend on the loader's length."""
     return any(hasattr(each, "lr_lambdas") for each in schedulers.with_nested(scheduler))
 

@@ -163,7 +163,7 @@ class SchedulerTracker:
             periodic = progress.periodic or PatternProgress(epoch_start, steps, steps, 0)
             self._progress[scheduler] = progress._replace(periodic=periodic._replace(length=size.initial_length))
         if is_new and self._resizer is not None:
-            self._progress[scheduler] = self._resizer.resize_unused(scheduler, self._progress[scheduler])
+            self._progress[scheduler] = self._resizer.resize_before_first_batch(scheduler, self._progress[scheduler])
 
     def init_progress_after_empty_epoch(self, loader: int, epoch_start: SchedulePosition) -> None:
         """If this worker got no batch in the epoch, tracks new schedulers from its start so that they catch up."""

@@ -1,4 +1,4 @@
-"""Objects are found by their real type, while other threads go on undisturbed."""
+"""``list_instances`` ignores a faked ``__class__``, and raises no error in other threads."""
 
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
