@@ -52,6 +52,9 @@ def write(name: str, source: str) -> None:
         ("import pytorch_lightning as pl\nfrom transformers import Trainer", "lightning"),
         ("from lightning.fabric import Fabric", "lightning"),
         ("import lightning\nfrom paceline import init", None),
+        ("import torch.distributed, paceline as p\np.wrap(model)", None),
+        ("import torch.distributed, paceline\nprint(paceline.__version__)", "ddp"),
+        ("import paceline", None),
         (
             "import torch.distributions\nfrom transformers import AutoModel\nfrom accelerate.utils import set_seed",
             "plain",
@@ -204,8 +207,8 @@ def test_scale_is_refused(request_: ScaleRequest) -> None:
 @pytest.mark.parametrize(
     ("source", "num_warnings"),
     [
-        ("import paceline\nfrom transformers import Trainer", 1),
-        ("import paceline, lightning\nlightning.Trainer()", 1),
+        ("from paceline import wrap\nfrom transformers import Trainer", 1),
+        ("import paceline, lightning\npaceline.init()\nlightning.Trainer()", 1),
         ("import paceline\nfrom accelerate import Accelerator", 0),
         ("import paceline\nfrom transformers import AutoModel\npaceline.Trainer()", 0),
         ("from transformers import Trainer", 0),
