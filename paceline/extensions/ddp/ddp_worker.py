@@ -99,6 +99,7 @@ class DdpWorker(Worker):
                 self.log,
                 self.job.workers,
                 averages,
+                self.shared_param_ids,
                 self._notify_of_gradient_reads,
                 self.fallback.on_unaveraged_gradient_read,
             )
@@ -300,7 +301,7 @@ class DdpWorker(Worker):
             self._data_check.record_first_batch(loss)
         self.wrap_new_optimizers()
         if self._gradient_averager is not None:
-            self._gradient_averager.averages.watcher.pause()
+            self._gradient_averager.before_backward()
         if not self._num_backward_passes:  # the ranks may average this gradient before the step
             self._announce_loaders()
         self._num_backward_passes += 1

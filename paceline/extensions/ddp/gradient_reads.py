@@ -2,13 +2,14 @@
 
 For other scripts, ``optimizer.step()`` averages the gradients, which is faster. A rank cannot wait with averaging until
 it reads a gradient, since the other ranks may never read one. So the ranks decide in advance, from the user's
-source, and from the reads in the first step. A read that both checks have missed gets a warning.
+source, and from the reads in the first step. If both checks have missed a read, and the script changes that gradient,
+the run falls back to torch's process groups before the step. A read that changes no gradient gets a warning.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -24,6 +25,7 @@ from paceline.core.process.user_traceback import is_paceline_file
 from paceline.errors import format_warning
 from paceline.extensions.ddp.gradient_averages import GradientAverages
 from paceline.extensions.ddp.history import FIRST_STEP_CALL, SOURCE_CALL
+from paceline.extensions.ddp.refusals import require_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
 
@@ -45,12 +47,14 @@ class BackwardAverager:
         log: ReplayLog,
         num_ranks: int,
         averages: GradientAverages,
+        shared_param_ids: Set[int],
         notify_user: Callable[[str, str], None],
         before_wrong_read: Callable[[str], None],
     ) -> None:
         self._log = log
         self._num_ranks = num_ranks
         self.averages = averages
+        self._shared_param_ids = shared_param_ids
         self._notify_user = notify_user
         self._before_wrong_read = before_wrong_read
         self.is_averaging = False
@@ -59,19 +63,18 @@ class BackwardAverager:
         self._is_trial = False  # True while the first step averages in backward only as a precaution
         self._is_queued = False
         self._first_read = ""  # file and line of the first read of ``p.grad``
+        # Parameter -> the place of a read of its unaveraged gradient, and the gradient's checksum at that read.
+        self._read_by_parameter = dict[nn.Parameter, tuple[str, str]]()
+        self._edit_location = ""  # the place of such a read after which the gradient has changed
         patch_list.GRADIENT_READS_BEFORE_STEP.replace(
             "grad", property(self._get_grad, _original_grad.__set__, _original_grad.__delete__)
         )
-
-    @property
-    def _parameters(self) -> list[nn.Parameter]:
-        return [parameter for parameter in self.averages.list_parameters() if parameter.requires_grad]
 
     def after_forward(self, outputs: Sequence[Tensor]) -> None:
         """Called for a forward pass outside of ``no_sync``."""
         if not self._has_begun:
             self._has_begun = True
-            size_bytes = sum(parameter.nbytes for parameter in self._parameters)
+            size_bytes = sum(each.nbytes for each in self.averages.list_parameters() if each.requires_grad)
             # Skip this when replaying a history of an earlier paceline version, which did not record these calls.
             if not self._log.has_steps_to_replay or self._log.find_remembered(SOURCE_CALL) is not None:
                 self._begin_if_read(SOURCE_CALL, min(map(str, find_reads_in_source()), default=""))
@@ -81,7 +84,18 @@ class BackwardAverager:
             if output.requires_grad:
                 output.register_hook(self._queue_average)
 
+    def before_backward(self) -> None:
+        self.averages.watcher.pause()
+        self._find_edits([*self._read_by_parameter])
+
     def before_step(self) -> None:
+        """Raises ConfigError if the script has changed a gradient that it took for the average."""
+        self._find_edits([*self._read_by_parameter])
+        if self._edit_location:
+            require_torch_groups(
+                f"code that begins to change p.grad after the first step, in {self._edit_location}",
+                "backward has not averaged that gradient, so this step would differ from torchrun's",
+            )
         # Version 0.4 also made this call if the source reads the gradients of a large model.
         if self._is_trial or self._log.next_collective_name == FIRST_STEP_CALL:
             self.is_averaging &= not self._is_trial
@@ -91,6 +105,7 @@ class BackwardAverager:
             self.averages.before_step()
 
     def after_step(self) -> None:
+        self._read_by_parameter.clear()
         if self.is_averaging:
             self.averages.after_step()
 
@@ -127,26 +142,43 @@ class BackwardAverager:
     def _get_grad(self, parameter: nn.Parameter) -> Tensor | None:
         gradient: Tensor | None = _original_grad.__get__(parameter)
         frame = sys._getframe(1)
-        is_read = gradient is not None and _is_read(frame.f_code, frame.f_lineno, frame.f_globals.get("__name__"))
-        if (
-            is_read
-            and self._has_begun
-            and not self._first_read
-            and any(parameter is shared for shared in self._parameters)
-        ):
-            self._first_read = f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
-            if not self.is_averaging:
-                self._before_wrong_read(self._first_read)
-                self._notify_user(self._format_warning(), SHOW_ONCE)
+        if gradient is None or not _is_read(frame.f_code, frame.f_lineno, frame.f_globals.get("__name__")):
+            if self._read_by_parameter:  # torch may now clip or unscale the gradient, which is right
+                self._find_edits([parameter])
+        elif self._has_begun and parameter.requires_grad and id(parameter) in self._shared_param_ids:
+            self._record_read(parameter, gradient, f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
         return gradient
+
+    def _record_read(self, parameter: nn.Parameter, gradient: Tensor, location: str) -> None:
+        if not self._first_read:
+            self._first_read = location
+            if not self.is_averaging:
+                self._before_wrong_read(location)
+                self._notify_user(self._format_warning(), SHOW_ONCE)
+        if not (self.is_averaging or self._is_trial or gradient.is_sparse or parameter in self._read_by_parameter):
+            self._read_by_parameter[parameter] = (location, _checksum(gradient))
+
+    def _find_edits(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Compares values, since an edit through ``p.grad.data`` leaves the version counter as it is."""
+        for parameter in parameters:
+            read = self._read_by_parameter.pop(parameter, None)
+            gradient = _original_grad.__get__(parameter)
+            if read is not None and gradient is not None and _checksum(gradient) not in (read[1], "0.0"):
+                self._edit_location = read[0]
 
     def _format_warning(self) -> str:
         return format_warning(
             f"{self._first_read} reads p.grad, which is each rank's own gradient there, and not the average",
             why="backward averages only if the first step reads p.grad, or your own source does; "
             "in a large model that first step itself is not averaged",
-            fix="ignore this if the value is only logged or scaled by a constant; else add --process-groups torch",
+            fix="ignore this if the value is only logged; else add --process-groups torch",
         )
+
+
+def _checksum(gradient: Tensor) -> str:
+    """Returns text, since NaN does not equal itself."""
+    dtype = torch.promote_types(gradient.dtype, torch.float32)
+    return repr(torch.linalg.vector_norm(gradient.detach(), 1, dtype=dtype).item())
 
 
 @cache

@@ -364,10 +364,32 @@ optimizer.step(lambda: model(torch.ones(1, 1)).sum().backward())
 @pytest.mark.parametrize("ranks", [[1], pytest.param([0, 1], marks=pytest.mark.long)], ids=str)
 def test_unforeseen_gradient_read_gets_one_warning(ranks: list[int], runner: Runner) -> None:
     script = f"""
-for step in range(4):
-    train_step()
-    if step == 2 and rank in {ranks}:
-        print(getattr(module.weight, "grad"))
+for step in range(6):
+    optimizer.zero_grad(set_to_none=False)
+    for _ in range(2):
+        model(torch.ones(1, 1)).sum().backward()
+        if step > 3 and rank in {ranks}:
+            print(getattr(module.weight, "grad").norm())
+    torch.nn.utils.clip_grad_norm_(module.parameters(), 0.1)
+    optimizer.step()
+    if step > 3 and rank in {ranks}:
+        print(getattr(module.weight, "grad").norm())
 """
     ended = runner.run(SETUP + script, "--workers", "2")
     assert (ended.code, ended.err.count("which is each rank's own gradient")) == (0, 1), ended.err
+    assert "starts again" not in ended.err
+
+
+def test_unforeseen_gradient_edit_applies_to_average(runner: Runner) -> None:
+    """The ranks' gradients are -0.5 and -1.5, so clamping each would move the weight by 0.625, and not by 0.75."""
+    script = """
+for step in range(8):
+    optimizer.zero_grad()
+    (-model(torch.full((1, 1), 0.5 + rank)).sum()).backward()
+    if step == 7:
+        getattr(module.weight, "grad").data.clamp_(-0.75, 0.75)
+    optimizer.step()
+assert module.weight.item() == 7.75
+"""
+    ended = runner.run(SETUP + script, "--workers", "2")
+    assert (ended.code, "begins to change p.grad" in ended.err) == (0, True), ended.err
