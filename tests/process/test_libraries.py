@@ -26,13 +26,24 @@ def test_library_script_matches_single_worker(name: str, library: str, runner: R
     for workers in ("1", "2"):
         ended = runner.run(name, "--workers", workers)
         assert ended.code == 0, ended.err
-        assert "remove" in ended.err.partition("warning:")[2]
         assert ended.json_output["samples"] == 10 * 1500
         counts += map(int, re.findall(r"(\d+) of 297 digits are classified correctly", ended.out))
     alone, together = counts
     assert alone > 230
     # The gradient of an attention's key bias is nothing but rounding, which Adam makes as large as any other.
     assert together == pytest.approx(alone, abs=9)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_wrapped_lightning_resumes_only_with_allow_changes(runner: Runner) -> None:
+    pytest.importorskip("lightning")
+    runner.write("train.py", (RECIPES / "wrapped_lightning.py").read_text())
+    stopped = runner.run("train.py", "--workers", "1", "--steps", "20", "--checkpoint-every", "10")
+    resume = ["resume", "--steps", "40", stopped.directory.name]
+    refused = runner.paceline(*resume)
+    assert "uses both run.wrap and Lightning cannot continue" in refused.error, refused.err
+    assert runner.paceline(*resume, "--allow-changes").code == 0
 
 
 @pytest.mark.slow

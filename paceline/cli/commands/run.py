@@ -29,7 +29,6 @@ from paceline.cli.parsing.options import (
     unknown_env_var_warnings,
 )
 from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_new_run
-from paceline.cli.parsing.script_kind import library_warnings
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
@@ -308,9 +307,7 @@ def train_and_report(
     user at the end."""
     console = create_console(job, show)
     console.log(format_run_header(job))
-    console.log(
-        *misplaced_option_warnings(program), *library_warnings(job, program), *unknown_env_var_warnings(os.environ)
-    )
+    console.log(*misplaced_option_warnings(program), *unknown_env_var_warnings(os.environ))
     failure: PacelineError | None = None
     extras = ExtraResultOutput()
     try:

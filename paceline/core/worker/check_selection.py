@@ -8,6 +8,7 @@ from paceline.core.advice.augmentation_check import AugmentationCheck
 from paceline.core.advice.check_events import Check, CheckList
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.last_batch_check import LastBatchCheck
+from paceline.core.advice.library_loop_check import LibraryLoopCheck
 from paceline.core.advice.lost_optimizer_check import LostOptimizerCheck
 from paceline.core.advice.reader_thread_check import ReaderThreadCheck
 from paceline.core.advice.schedule_end_check import ScheduleEndCheck
@@ -35,6 +36,8 @@ def select_checks(runtime: WorkerRuntime, sharders: Mapping[int, BatchSharder], 
             checks.append(ManualShuffleCheck(runtime.report_row_order_hashes))
     if restart_reason:
         checks.append(LostOptimizerCheck(runtime))
+        if not (job.is_ddp_script or job.allow_changes):
+            checks.append(LibraryLoopCheck(runtime))
     if runtime.rank == 0 and restart_reason == RESUMED and not job.batches_per_step:
         checks.append(AugmentationCheck(runtime.show_notice))
     return CheckList(checks)

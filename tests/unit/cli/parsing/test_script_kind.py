@@ -9,7 +9,7 @@ from paceline.cli.main import run_command_line
 from paceline.cli.parsing.command_line import parse_command_line
 from paceline.cli.parsing.options import resolve_options
 from paceline.cli.parsing.script import resolve_new_run
-from paceline.cli.parsing.script_kind import detect_script_kind, library_warnings
+from paceline.cli.parsing.script_kind import detect_script_kind
 from paceline.cli.planning.compare import build_comparison_jobs
 from paceline.cli.terminal.console import format_run_header
 from paceline.config import Job
@@ -202,19 +202,3 @@ def test_resume_keeps_kind_and_number_of_workers(
 def test_scale_is_refused(request_: ScaleRequest) -> None:
     validator = ScaleRequestValidator(Job("train", script_kind="ddp"), Coordinator(2, 0))
     assert "script" in validator.describe_or_refuse(request_).why
-
-
-@pytest.mark.parametrize(
-    ("source", "num_warnings"),
-    [
-        ("from paceline import wrap\nfrom transformers import Trainer", 1),
-        ("import paceline, lightning\npaceline.init()\nlightning.Trainer()", 1),
-        ("import paceline\nfrom accelerate import Accelerator", 0),
-        ("import paceline\nfrom transformers import AutoModel\npaceline.Trainer()", 0),
-        ("from transformers import Trainer", 0),
-    ],
-)
-def test_library_loop_with_paceline_api_gets_warning(source: str, num_warnings: int) -> None:
-    write("train.py", source)
-    warnings = library_warnings(resolve_new_run(["train.py"], {})[0].to_job("train"), SCRIPT)
-    assert ["miscounts" in warning for warning in warnings] == [True] * num_warnings
