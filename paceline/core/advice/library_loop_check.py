@@ -7,9 +7,8 @@ number than the run does, so it ends its schedule and its training at the wrong 
 from __future__ import annotations
 
 from paceline.core.advice.check_events import Check
-from paceline.core.checkpoint.resume_refusal import allow_changes_hint
 from paceline.core.interpreter.stack_frames import script_frames
-from paceline.core.worker.runtime import WorkerRuntime
+from paceline.core.restart.script_restart import RunConnection
 from paceline.errors import ConfigError
 
 _LIBRARY_BY_MODULE = {
@@ -22,17 +21,19 @@ _LIBRARY_BY_MODULE = {
 class LibraryLoopCheck(Check):
     """For a worker that has replaced another, has joined later, or has resumed."""
 
-    def __init__(self, runtime: WorkerRuntime) -> None:
+    def __init__(self, runtime: RunConnection, allow_changes_hint: str) -> None:
         self._runtime = runtime
+        self._allow_changes_hint = allow_changes_hint
         self._has_stepped = False
 
     def before_step(self, index: int) -> None:
-        is_first, self._has_stepped = not self._has_stepped, True
+        is_first = not self._has_stepped
+        self._has_stepped = True
         if not (is_first and self._runtime.step_number):
             return
         for frame in script_frames():
             if library := _LIBRARY_BY_MODULE.get(frame.f_globals.get("__name__", "")):
-                hint = allow_changes_hint(self._runtime.job, self._runtime.directory.name)
+                hint = self._allow_changes_hint
                 raise ConfigError(
                     f"a script that uses both run.wrap and {library} cannot continue in a new process",
                     why=f"{library} would miscount its steps, and so use other learning rates or end at another step",

@@ -13,6 +13,7 @@ from paceline.core.advice.lost_optimizer_check import LostOptimizerCheck
 from paceline.core.advice.reader_thread_check import ReaderThreadCheck
 from paceline.core.advice.schedule_end_check import ScheduleEndCheck
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
+from paceline.core.checkpoint.resume_refusal import allow_changes_hint
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.restart.stored_variables import RESUMED
@@ -37,7 +38,7 @@ def select_checks(runtime: WorkerRuntime, sharders: Mapping[int, BatchSharder], 
     if restart_reason:
         checks.append(LostOptimizerCheck(runtime))
         if not (job.is_ddp_script or job.allow_changes):
-            checks.append(LibraryLoopCheck(runtime))
+            checks.append(LibraryLoopCheck(runtime, allow_changes_hint(job, runtime.directory.name)))
     if runtime.rank == 0 and restart_reason == RESUMED and not job.batches_per_step:
         checks.append(AugmentationCheck(runtime.show_notice))
     return CheckList(checks)
