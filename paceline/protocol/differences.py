@@ -26,3 +26,20 @@ class Difference:
 
     def as_warning(self) -> str:
         return format_warning(self.what, why=self.why, fix=self.fix)
+
+
+# --- differences from a run with unchanged workers and equal shards, which one worker can prove ---
+
+SCHEDULE_ENDED_EARLY = Difference(
+    "the learning rate has reached 0 before the end of training",
+    why="the schedule counts steps, and an epoch has more steps than at first: a worker has left, or the workers' "
+    "shares are unequal",
+    fix="use one of torch's schedulers, sized by len(loader) before training, and call its step() without an argument; "
+    "or compute the rate within the loop from (epoch + i / len(loader)) / epochs",
+)
+EPOCH_ENDED_EARLY = Difference(
+    "the script has left an epoch before a worker's last batches, so it has not trained on their samples",
+    why="it ends its loop at a len(loader) that it has read earlier, and the worker now has more batches",
+    fix="let the loader end the loop: for i, batch in enumerate(loader)",
+)
+REPORTED_BY_WORKERS = {each.what: each for each in (SCHEDULE_ENDED_EARLY, EPOCH_ENDED_EARLY)}

@@ -7,7 +7,7 @@
 3. It does either until a warm-up ends. The count then stops at the peak (``core/schedules/warm_up.py``).
 
 ``SchedulerProgress`` learns the pattern from the calls, and restarts copy it. Without a pattern, a scheduler keeps its
-worker's own count, and ``core/advice/schedule_end_check.py`` warns if that is too high or too low.
+worker's own count, which ``core/advice/schedule_end_check.py`` watches.
 """
 
 from __future__ import annotations

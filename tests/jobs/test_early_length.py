@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from paceline.protocol.differences import EPOCH_ENDED_EARLY
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.step_scripts import capture_notices
 from tests.support.released_loops.loops import EPOCHS, LOOPS, Training
@@ -45,7 +46,7 @@ def break_with_one_length_for_all(t):
 def train(script, num_samples, **options):
     with capture_notices() as notices:
         results = run_job(lambda run: script(Training(run, num_samples)), seed=0, **options)
-    return results, {text for text in notices if "reached no optimizer step" in text}
+    return results, {text for text in notices if "last batches" in text}
 
 
 @pytest.mark.parametrize("options", [{"assign": "hash"}, {"assign": "block"}, {"balance": True}])
@@ -60,7 +61,6 @@ def test_early_length_finds_last_batch_and_schedule_ends_with_training(options):
     ("script", "assign"),
     [
         (accumulate_with_one_length_for_all, "hash"),
-        (break_with_one_length_for_all, "hash"),
         (accumulate, "random"),
         (accumulate, "round_robin"),
     ],
@@ -68,6 +68,12 @@ def test_early_length_finds_last_batch_and_schedule_ends_with_training(options):
 def test_missed_last_batch_warns(script, assign):
     _, (warning,) = train(script, 34 if assign == "round_robin" else 64, assign=assign)
     assert "len(loader)" in warning
+
+
+@pytest.mark.replicas_may_differ
+def test_loop_that_ends_before_its_shard_is_reported():
+    assert EPOCH_ENDED_EARLY.what in train(break_with_one_length_for_all, 32, assign="hash")[1]
+    assert not train(break_with_one_length_for_all, 32)[1]
 
 
 @pytest.mark.replicas_may_differ

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, ExponentialLR, LinearLR
+from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts
 
+from paceline.protocol.differences import SCHEDULE_ENDED_EARLY
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.step_scripts import capture_notices
 from tests.support.released_loops import loops
@@ -105,46 +106,13 @@ def test_right_schedule_with_unequal_shards_does_not_warn(script):
     assert not collect_warnings(script)
 
 
-def decay_for_counted_steps(t):
-    scheduler, total = ExponentialLR(t.optimizer, 0.9), 2 * len(t.loader) - 3
-    t.train_epochs(lambda: len(t.rates) <= total and scheduler.step())
-
-
-def train_for_counted_steps(t):
-    total = (EPOCHS - 1) * len(t.loader)
-    scheduler = t.decay(total)
-    for _ in t.epochs():
-        for batch in t.loader:
-            t.train(batch)
-            scheduler.step()
-            if len(t.rates) == total:
-                return
-
-
 @pytest.mark.slow
-@pytest.mark.sampled
-@pytest.mark.parametrize("is_remote", [False, True])
-@pytest.mark.parametrize("script", [decay_for_counted_steps, train_for_counted_steps])
-def test_falling_schedule_ended_by_own_count_warns_if_shards_are_unequal(script, is_remote):
-    assert not collect_warnings(script, "round_robin", elsewhere=is_remote)
-    assert any("by its own count of steps" in text for text in collect_warnings(script, elsewhere=is_remote))
+def test_rate_zero_is_reported_only_if_longer_epochs_cause_it():
+    def is_reported(script, assign):
+        with capture_notices() as notices:
+            run_job(lambda run: script(loops.Training(run, 32)), assign=assign)
+        return SCHEDULE_ENDED_EARLY.what in notices
 
-
-def decay_for_two_epochs(t):
-    scheduler = LinearLR(t.optimizer, 1.0, 0.1, EPOCHS * len(t.loader))
-    for epoch in t.epochs():
-        for batch in t.loader:
-            t.train(batch)
-            if epoch < 2:
-                scheduler.step()
-
-
-@pytest.mark.slow
-def test_falling_schedule_ended_by_epoch_does_not_warn():
-    assert not collect_warnings(decay_for_two_epochs, "round_robin", 26)
-
-
-@pytest.mark.slow
-def test_training_at_rate_zero_warns():
-    (warning,) = collect_warnings(lambda t: t.train_with(t.decay(20)), "round_robin")
-    assert "has reached 0" in warning
+    assert is_reported(loops.own_scheduler, "hash")
+    assert not is_reported(lambda t: t.train_with(t.decay(20)), "round_robin")
+    assert not is_reported(lambda t: t.train_with(t.decay(2 * len(t.loader))), "hash")

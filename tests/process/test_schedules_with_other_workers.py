@@ -1,4 +1,4 @@
-"""A schedule ends with the training whenever workers join, leave or resume; otherwise the run warns."""
+"""A schedule ends with the training whenever workers join, leave or resume; otherwise the run ends or warns."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.processes.runner import Runner
 from tests.support.two_faults.plans import REMAINDERS, SIZED_SCHEDULES, Fault, JobPlan
 from tests.support.two_faults.runs import list_problems, run_plan
 
@@ -39,20 +40,42 @@ def test_schedule_ends_with_training_after_change(loop: str, change: str, schedu
 
 
 @pytest.mark.replicas_may_differ
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("change", ["join", "larger_resume"])
 def test_rate_by_own_count_warns_once(change: str, tmp_path: Path) -> None:
     plan = JobPlan(steps=BATCHES, schedule="counted_by_hand", is_wrapped=False, faults=(CHANGES[change],))
     outcome = run_plan(plan, tmp_path)
     assert sum("too early or too late" in text for text in outcome.warnings) == 1
 
 
-@pytest.mark.replicas_may_differ
-@pytest.mark.parametrize("change", CHANGES)
-def test_falling_schedule_stopped_by_own_count_is_right_or_warns(change: str, tmp_path: Path) -> None:
-    plan = JobPlan(steps=BATCHES, schedule="stopped_by_hand", faults=(CHANGES[change],))
-    outcome = run_plan(plan, tmp_path)
-    is_wrong = any(abs(each["batch_steps"] - each["schedule_length"] // 2) > 1 for each in outcome.results.values())
-    assert sum("by its own count of steps" in text for text in outcome.warnings) == is_wrong
+SIZED_IN_STEPS = """
+import subprocess, sys
+
+import torch
+
+import paceline
+
+run = paceline.init()
+weight = torch.nn.Parameter(torch.ones(()))
+optimizer = torch.optim.SGD([weight], lr=0.1)
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(1 - step / 400, 0))
+optimizer, loader = run.wrap(optimizer, torch.utils.data.DataLoader(torch.arange(40.0) / 40))
+for epoch in range(20):
+    for x in loader:
+        optimizer.zero_grad()
+        (weight * x).square().mean().backward()
+        optimizer.step()
+        scheduler.step()
+        if run.rank == 0 and run.step == 30:
+            subprocess.run([sys.executable, "-m", "paceline", "scale", "--workers", "1", run.directory], check=True)
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--allow-changes"]])
+def test_run_ends_if_departure_brings_rate_to_zero_early(runner: Runner, options: list[str]) -> None:
+    ended = runner.run(SIZED_IN_STEPS, "--workers", "2", *options)
+    assert ended.err.count("the learning rate has reached 0 before the end of training") == 1
+    assert (ended.code == 0) == bool(options), ended.err
+    assert options or any(ended.directory.glob("checkpoints/*"))
 
 
 @pytest.mark.parametrize("workers", [1, 3])

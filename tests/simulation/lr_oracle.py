@@ -62,7 +62,8 @@ class SchedulerOracle:
             least = sum(length // plan.interval for length in lengths)
             if self._claims.kills and plan.pace.averages_parameters and plan.pace.is_synchronous:
                 # Until a dead worker is detected, the scheduler follows the fastest worker, and is not rewound later.
-                lengths = [max(length, min(plan.pace.local_steps, plan.batch_limit)) for length in lengths]
+                period = plan.pace.local_steps * plan.interval  # in batches
+                lengths = [max(length, min(period, plan.batch_limit)) for length in lengths]
             most = lead + sum(-(-length // plan.interval) for length in lengths)
             assert least <= count <= most, f"worker {rank} begins epoch {epoch} at count {count}, not {least} to {most}"
             self._claims.met["a scheduler after break"] += 1

@@ -80,7 +80,7 @@ def take_step(epoch):
     optimizer.step()
     injector.reach(run, epoch, "after_step")
     optimizer.zero_grad()
-    if batch_scheduler is not None and not (SCHEDULE == "stopped_by_hand" and num_batches > total // 2):
+    if batch_scheduler is not None:
         batch_scheduler.step()
 
 
@@ -96,7 +96,7 @@ validation = DataLoader(range(JOB["samples"]), 8)
 model, optimizer, loader, validation = run.wrap(model, optimizer, loader, validation)
 total = count_calls(JOB["epochs"], len(loader)) if JOB["reads_length"] else None
 batch_scheduler = epoch_scheduler = None
-if SCHEDULE in ("batch", "stopped_by_hand"):
+if SCHEDULE == "batch":
     batch_scheduler = LambdaLR(optimizer, lambda step: BATCH_FACTOR**step)
 if SCHEDULE == "sized_lambda":
     batch_scheduler = LambdaLR(optimizer, lambda step: 1 - (1 - LAST_FACTOR) * min(step / total, 1))
