@@ -234,3 +234,30 @@ def test_worker_that_misses_step_follows_scheduler_of_others(pace: str, calls_af
 
     expected = [epoch * (1 + calls_after_loop) for epoch in range(EPOCHS + 1)]
     assert run_job(body, workers=3, pace=parse_pace(pace), assign="round_robin") == [expected] * 3
+
+
+@pytest.mark.parametrize("has_pass_without_step", [False, True])
+@pytest.mark.parametrize("steps_after_loop", [False, True])
+def test_worker_with_too_few_batches_for_step_follows_others(
+    steps_after_loop: bool, has_pass_without_step: bool
+) -> None:
+    def body(run: Any) -> list[list[float]]:
+        training, history = Training(run), []
+        if has_pass_without_step:
+            for batch in training.validation:
+                training.model(batch).sum().backward()
+            training.model.zero_grad()
+        for _ in range(EPOCHS):
+            for count, batch in enumerate(training.loader, 1):
+                training.model(batch).square().sum().backward()
+                if count == 3:
+                    training.step()
+            if steps_after_loop and count < 3:
+                training.step()
+            run.barrier()
+            history.append(training.weights)
+        return history
+
+    first, *others = run_workers(body)
+    assert others == [first, first]
+    assert len({tuple(weights) for weights in first}) == EPOCHS

@@ -386,6 +386,7 @@ class EpochTracker:
         if not record.is_second:
             self._undo_dummy_batch()
             self._termination.raise_if_interrupted()
+            self._learn_outcome_from_peers(loader)
         if self._finish_epoch(loader, grad_version):
             self._progress.send_metrics()
             self._wait_at_barrier(loader)
@@ -399,6 +400,23 @@ class EpochTracker:
                 self._progress.batch_count_at_last_sum,
             )
             self._progress.shard_evaluations.append(evaluation)
+
+    def _learn_outcome_from_peers(self, loader: int) -> None:
+        """Waits for the workers with longer shards if this one has only accumulated gradients, and so cannot tell
+        training from an evaluation. Their shards may have enough batches for a step."""
+        record = self.loaders[loader]
+        loop = record.loop
+        evaluated = self._context.run_state.loader_evaluated
+        if record.is_training or evaluated[loader] or record.shard.sharding is None or self._termination.finished:
+            return
+        has_stepped = self._progress.num_worker_steps > loop.step_count_at_start
+        has_accumulated = loop.in_training_mode and self._grad_version != loop.start_grad_version
+        if has_stepped or not has_accumulated or record.position[1] >= loop.length:
+            return
+        if not self.barrier.is_training_loader(loader):
+            self.barrier.wait_at_end_of_shard(loader, record.shard.sharding[1], is_trained=False)
+        if self.barrier.is_training_loader(loader) and not evaluated[loader]:
+            record.record_outcome(LoopOutcome.TRAINED)
 
     def _undo_dummy_batch(self) -> None:
         had_dummy_batch = self._components.fast_forward.has_dummy_batch
