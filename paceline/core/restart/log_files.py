@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _io
 import gc
 import io
 import os
@@ -9,6 +10,8 @@ import stat
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from itertools import chain, compress, starmap
 from typing import IO, Any
 
 from paceline.core.patches import patch_list
@@ -25,7 +28,7 @@ class LogFileTracker:
         self.redirect_write_hook: Callable[[str], int | None] = lambda _: None
         self.append_mode_paths = set[str]()
         self._paths_by_open_file = weakref.WeakKeyDictionary[IO[Any], str]()
-        for file in gc.get_objects():
+        for file in _list_file_objects():
             if type(file) in (io.TextIOWrapper, io.BufferedWriter) and _is_open_for_writing(file):
                 name = getattr(file, "name", None)
                 if isinstance(name, str | os.PathLike) and os.path.isfile(name):
@@ -74,6 +77,17 @@ def regular_file_size(path: str) -> int | None:
     except OSError:
         return None
     return status.st_size if stat.S_ISREG(status.st_mode) else None
+
+
+def _list_file_objects() -> list[Any]:
+    """Fills, filters and clears the list of all objects in one call of C code, during which no other thread runs.
+
+    A thread that is building a tuple raises SystemError if that list has the tuple. ``list_instances`` avoids the list,
+    but finds no instances of classes that are defined in C."""
+    objects = list[Any]()
+    fill = map(objects.extend, starmap(gc.get_objects, [()]))
+    files = compress(objects, map(partial(type.__subclasscheck__, _io._IOBase), map(type, objects)))
+    return list(chain(filter(None, fill), files, filter(None, map(list.clear, [objects]))))
 
 
 def _is_open_for_writing(file: IO[Any]) -> bool:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.core.data.sample_count import iter_leaves
+from paceline.core.interpreter.live_objects import list_instances
 from paceline.extensions.ddp.data_parallel import outside_compilation
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 
@@ -106,7 +107,7 @@ def find_outermost_modules(parameters: Sequence[Tensor]) -> list[nn.Module]:
     """Returns the top-level modules that contain any of the parameters, in the order of the parameters."""
     gc.collect()  # otherwise the search could find unreachable modules, depending on when the last collection ran
     index_by_id = {id(parameter): index for index, parameter in enumerate(parameters)}
-    modules = [each for each in gc.get_objects() if issubclass(type(each), nn.Module) and "_modules" in vars(each)]
+    modules = [each for each in list_instances(nn.Module) if "_modules" in vars(each)]
     inner_ids = {id(child) for module in modules for child in module._modules.values()}
     found = [
         (indices, module)
