@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from torch import nn, optim
+from torch import Tensor, nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ConfigError
@@ -173,6 +173,21 @@ def test_edit_that_would_be_lost_is_refused(pace: str, elsewhere: bool) -> None:
         run_job(lambda run: train(run, decay_together, 2), workers=2, pace=parse_pace(pace), elsewhere=elsewhere)
 
 
+def train_table(run: Any, start: Tensor, edit: Callable[[Tensor], object], lr: float) -> Tensor:
+    """Trains row 0 for three epochs, and edits the table after each."""
+    table = nn.Embedding.from_pretrained(start.clone(), freeze=False, sparse=True)
+    optimizer = optim.SGD(table.parameters(), lr)
+    _, _, loader = run.wrap(table, optimizer, DataLoader(torch.zeros(5, dtype=torch.long)))
+    for _ in range(3):
+        for ids in loader:
+            table(ids).sum().backward()
+            optimizer.step()
+        with torch.no_grad():
+            edit(table.weight)
+    run.barrier()
+    return table.weight.detach().clone()
+
+
 TABLE_EDITS: dict[str, Callable[[Any], object]] = {
     "method": lambda weight: weight.mul_(0.5),
     "data": lambda weight: weight.data.div_(2),
@@ -186,19 +201,53 @@ TABLE_EDITS: dict[str, Callable[[Any], object]] = {
 @pytest.mark.local_workers
 def test_edit_of_sparse_table_is_applied_once(options: dict[str, Any], edit: str) -> None:
     def body(run: Any) -> float:
-        table = nn.Embedding.from_pretrained(torch.ones(2, 1), freeze=False, sparse=True)
-        optimizer = optim.SGD(table.parameters(), 0.01)
-        _, _, loader = run.wrap(table, optimizer, DataLoader(torch.zeros(5, dtype=torch.long)))
-        for _ in range(3):
-            for ids in loader:
-                table(ids).sum().backward()
-                optimizer.step()
-            with torch.no_grad():
-                TABLE_EDITS[edit](table.weight)
-        run.barrier()
-        return table.weight[1].item()
+        return train_table(run, torch.ones(2, 1), TABLE_EDITS[edit], lr=0.01)[1].item()
 
     assert run_job(body, workers=2, **options) == [0.125] * 2
+
+
+def edit_rows(weight: Tensor, ids: Tensor) -> None:
+    weight[ids] *= 0.9
+    weight.data[ids] = weight.data[ids] + 0.5
+    weight[1:3] -= 0.25
+    weight.data[4][1].mul_(0.5)
+    weight[ids] /= weight[ids].norm(dim=1, keepdim=True).clamp(min=3.0) / 3.0
+    weight[0] = 0
+    weight[:, 0] += 0  # must not hide a slower worker's earlier edits of its own rows
+
+
+@pytest.mark.parametrize("pace", [Sync(), Async(), Local(2)], ids=str)
+@pytest.mark.local_workers
+def test_edit_of_rows_is_applied_once_to_each_row(pace: Pace) -> None:
+    """The workers have rows 2 and 3 in common. No gradient changes the table."""
+    start = torch.arange(12.0).view(6, 2) / 3
+    ids_by_rank = [torch.tensor([0, 2, 3, 3]), torch.tensor([2, 3, 5])]
+    if isinstance(pace, Local):  # each worker edits its own copy, and these are averaged
+        ids_by_rank = [torch.cat(ids_by_rank)] * 2
+
+    def body(run: Any) -> Tensor:
+        return train_table(run, start, lambda weight: edit_rows(weight, ids_by_rank[run.rank]), lr=0.0)
+
+    expected = start.clone()
+    for _ in range(3):
+        edit_rows(expected, torch.cat(ids_by_rank))
+    for found in run_job(body, workers=2, pace=pace):
+        torch.testing.assert_close(found, expected)
+
+
+@pytest.mark.local_workers
+def test_padding_row_is_zero_after_each_worker_has_filled_the_table() -> None:
+    def body(run: Any) -> str:
+        table = nn.Embedding(2, 1, sparse=True)
+        run.wrap(table, optim.SGD(table.parameters(), 0.1))
+        for rank in range(2):
+            if run.rank == rank:
+                nn.init.ones_(table.weight)
+                table.weight.data[0] = 0
+            run.barrier()
+        return f"{table.weight.data[0, 0]:.1f} {table.weight.data[1]}"
+
+    assert run_job(body, workers=2) == ["0.0 tensor([1.])"] * 2
 
 
 def test_edit_by_one_worker_reaches_all() -> None:

@@ -109,11 +109,15 @@ class OptimizerMemoryLayout:
         )
         self.params_offset = self.undo_offset + spec.num_updating_processes * self.undo_bytes_per_updater
         self.row_version_offsets: dict[int, int] = {}
+        self.row_edit_offsets: dict[int, int] = {}
         offset = self.params_offset + vector_offsets[""]
         for param, entry in enumerate(spec.param_layout.entries):
             if entry.sparse_row_length and spec.track_row_versions:
                 self.row_version_offsets[param] = round_up_to_page(offset)
                 offset = self.row_version_offsets[param] + entry.num_sparse_rows * _WORD
+            if entry.sparse_row_length:
+                self.row_edit_offsets[param] = round_up_to_page(offset)
+                offset = self.row_edit_offsets[param] + 3 * entry.num_sparse_rows * _WORD
         self.slots_offset = round_up_to_page(offset)
         self.gradient_mask_offset = SLOT_WORDS * _WORD
         self.norm_mask_offset = self.gradient_mask_offset + -(-num_params // 64) * 64

@@ -10,7 +10,7 @@ order.
     gain    with ``--scale-lr``: the sketches of the workers' last updates, and their moving sums (lr_scaler.py)
     state   the optimizer's state (core/params/optimizer_state.py)
     params  all parameters, as flat vectors
-    stamps  for embedding tables with sparse gradients: the last step that changed each row
+    stamps  for embedding tables with sparse gradients: the last step, and the script's last edit, that changed each row
     slots   for each worker: its gradient and, in asynchronous training, its copy of the parameters (worker_slot.py)
     batches with ``--batches-per-step``, a slot for the gradient of each batch of a step
     edits   for each worker: parameters that the script itself has changed since the last step
@@ -221,6 +221,11 @@ class OptimizerMemory:
     def lr_scaling(self) -> Any:
         """A NumPy record that is a view of this memory."""
         return np.ndarray((), self._layout.lr_scaling_dtype, self._memory, self._layout.lr_scaling_offset)
+
+    def last_row_edits(self, param: int, num_rows: int) -> torch.Tensor:
+        """Returns three words for each row of a table, as a view: the ID of the script's last edit, a bit for each edit
+        since the step before it, and the row's checksum after it (``table_edits.py``)."""
+        return tensor_view(self._memory, torch.int64, self._layout.row_edit_offsets[param], 3 * num_rows).view(3, -1)
 
     def parameter_bytes(self) -> memoryview[int]:
         return memoryview(self._memory)[self._layout.params_offset :]

@@ -260,6 +260,7 @@ SAVED_MODELS = Patch(
 SHARED_TABLES = Patch(
     *_in_each("torch.nn", "Parameter.mul_ Parameter.div_ Parameter.add_ Parameter.sub_ Parameter.copy_"),
     *_in_each("torch.nn", "Parameter.__imul__ Parameter.__itruediv__ Parameter.__iadd__ Parameter.__isub__"),
+    *_in_each("torch.nn", "Parameter.__getitem__ Parameter.__setitem__"),
     when="when an optimizer with sparse gradients is wrapped",
     why="the workers share such a table, so only one of them applies the script's edit",
 )
