@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from torch import nn, optim
+from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
 from paceline.paces import parse_pace
@@ -126,6 +127,56 @@ def test_moving_average_does_not_end_each_period() -> None:
         return history
 
     assert on_workers(body, pace=parse_pace("local:8"))[0] == [1.5, 2.5, 3.5, 4.5]
+
+
+@here_and_remote
+@pytest.mark.parametrize(("pace", "expected"), [("local:8", 4.5), ("overlap:8", 4.5), ("async:8", 9)])
+@pytest.mark.parametrize("users", [{0}, {0, 1}], ids=str)
+def test_edit_after_break_applies_to_shared_model(users: set[int], pace: str, expected: float, elsewhere: bool) -> None:
+    def body(run: Any) -> list[float] | None:
+        model, loader, step = wrap(run)
+        for index, _ in enumerate(loader):
+            step()
+            if index == 2:
+                break
+        if run.rank not in users:
+            return None
+        model[0].data.square_()
+        assert all(type(parameter) is nn.Parameter for parameter in model)
+        return READS["state_dict"](model)
+
+    with capture_notices() as notices:
+        assert on_workers(body, pace=parse_pace(pace), elsewhere=elsewhere)[0] == [expected**2, expected]
+    assert not any("not the average" in text for text in notices)
+
+
+USES: dict[str, Callable[[Any], Any]] = {
+    "no_grad": lambda layer: torch.no_grad()(layer)(torch.eye(2)),
+    "inference_mode": lambda layer: torch.inference_mode()(layer)(torch.eye(2)),
+    "prune": lambda layer: prune.remove(prune.l1_unstructured(layer, "weight", 1), "weight").state_dict()["weight"],
+}
+
+
+@here_and_remote
+@pytest.mark.parametrize("use", USES)
+def test_use_after_break_gets_shared_model_without_eval(use: str, elsewhere: bool) -> None:
+    """Worker 0's own weights are [3, 6], so it would prune the other one."""
+
+    def body(run: Any) -> list[float] | None:
+        layer = nn.Linear(2, 1, bias=False)
+        nn.init.zeros_(layer.weight)
+        _, optimizer, loader = run.wrap(layer, optim.SGD(layer.parameters(), 1.0), DataLoader(range(40)))
+        for index, _ in enumerate(loader):
+            optimizer.zero_grad()
+            (-layer(torch.tensor([1.0 + 4 * run.rank, 2.0]))).backward()
+            optimizer.step()
+            if index == 2:
+                break
+        optimizer.zero_grad()
+        return USES[use](layer).flatten().tolist() if run.is_main else None
+
+    expected = [9.0, 0.0 if use == "prune" else 6.0]
+    assert on_workers(body, pace=parse_pace("local:8"), elsewhere=elsewhere)[0] == expected
 
 
 def test_saving_weights_edited_before_average_warns() -> None:

@@ -3,6 +3,7 @@
 A *read* is a call of ``state_dict()`` or ``eval()``, or a copy or pickle of a module. With local steps, a read ends the
 period if the other workers are at the same step (``read_barrier.py``). If they have gone on, the script gets the last
 average. A read that follows every step, as for a moving average, is a part of training, and keeps the worker's weights.
+After a ``break`` from the training loop, any use of a parameter ends the period, so an edit applies to the average.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_user_file
 from paceline.core.worker.extension import Extension
+from paceline.core.worker.parameter_use import call_before_next_use
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.errors import format_warning
 
@@ -31,6 +33,7 @@ _CallSite = tuple[tuple[CodeType, int], ...]
 _CORE = __name__.rsplit(".", 2)[0]
 # The frames of these modules show that paceline itself reads the model, as for a checkpoint.
 _OWN_MODULES = tuple(f"{_CORE}.{name}" for name in ("worker", "epochs", "variables", "checkpoint", "restart"))
+_HOOKS = (__name__, call_before_next_use.__module__)
 _OWN_WEIGHTS_WARNING = (
     "the model that the script saved or evaluated after its last step is worker 0's own, not the average"
 )
@@ -51,6 +54,7 @@ class ModelReads(Extension):
         self._is_settled = True  # True if a read since the last step has already waited for the other workers
         self._copies = dict[tuple[int, torch.Size], nn.Parameter]()  # of the last average, by a parameter's address
         self._has_read_own_weights = False
+        loops.after_training_break = self._watch_parameters
         _observers.append(weakref.ref(self, _observers.remove))
         patch_list.SAVED_MODELS.wrap("train", _train)
         patch_list.SAVED_MODELS.wrap("state_dict", _state_dict)
@@ -66,6 +70,17 @@ class ModelReads(Extension):
     @property
     def is_own_thread(self) -> bool:
         return self._thread == (os.getpid(), threading.get_ident())
+
+    def _watch_parameters(self) -> None:
+        """A ``break`` must not block, since it runs in a generator's finalizer. So the average waits for a use."""
+        if self.is_own_thread and self._has_local_steps and not self._runtime.is_closed:
+            parameters = {id(p): p for model in self._runtime.script_state.models for p in model.parameters()}
+            parameters |= {id(p): p for each in self._optimizers for p in each.parameters}
+            call_before_next_use(parameters.values(), self._before_use)
+
+    def _before_use(self) -> None:
+        if self.is_own_thread and not self._is_settled and self._needs_last_average():
+            self._is_settled = False  # the script has got no average, so a read tries again
 
     def on_mode_change(self, module: nn.Module, *, is_training: bool) -> None:
         if module not in self._runtime.script_state.models:
@@ -99,7 +114,7 @@ class ModelReads(Extension):
         while frames and not is_user_file(frames[-1].f_code.co_filename):
             frames.pop()
         names = (str(frame.f_globals.get("__name__")) for frame in frames)
-        if self._runtime.is_closed or any(name.startswith(_OWN_MODULES) and name != __name__ for name in names):
+        if self._runtime.is_closed or any(name.startswith(_OWN_MODULES) and name not in _HOOKS for name in names):
             return False
         call_site = tuple((frame.f_code, frame.f_lineno) for frame in frames if is_user_file(frame.f_code.co_filename))
         last_step = self._step_by_call_site.get(call_site)
@@ -117,6 +132,7 @@ class ModelReads(Extension):
             self._is_settled = True
             is_after_loop = last_step is None and not any(loader.is_open for loader in self._loops.loaders.values())
             with ExitStack() as stack:  # the script may be between a forward and its backward pass
+                stack.enter_context(torch.inference_mode(False))  # training cannot use inference tensors
                 for parameter in (parameter for each in self._optimizers for parameter in each.parameters):
                     stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(parameter))
                 self._average(is_after_loop)
