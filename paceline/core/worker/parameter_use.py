@@ -46,7 +46,7 @@ class _WatchedParameter(nn.Parameter):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         _report_use(self)  # else the copy would get this class
-        return nn.Parameter.__deepcopy__(self, memo)  # type: ignore[no-untyped-call]
+        return nn.Parameter.__deepcopy__(self, memo)
 
 
 def _report_use(value: object) -> None:
