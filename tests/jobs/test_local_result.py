@@ -56,6 +56,15 @@ def test_barrier_averages_unfinished_loop(is_closed: bool, pace: str, expected: 
     assert on_workers(body, pace=parse_pace(pace), elsewhere=elsewhere) == [[expected] * 2] * 2
 
 
+def train_until_break(run: Any) -> nn.ParameterList:
+    model, loader, step = wrap(run)
+    for index, _ in enumerate(loader):
+        step()
+        if index == 2:
+            break
+    return model
+
+
 READS: dict[str, Callable[[Any], list[float]]] = {
     "state_dict": lambda model: [value.item() for value in model.state_dict().values()],
     "copy": lambda model: weights(copy.deepcopy(model)),
@@ -68,11 +77,7 @@ READS: dict[str, Callable[[Any], list[float]]] = {
 @pytest.mark.parametrize(("pace", "expected"), [("local:8", 4.5), ("overlap:8", 4.5), ("async:8", 9), ("async", 9)])
 def test_read_after_break_gets_shared_model(pace: str, expected: float, read: str, elsewhere: bool) -> None:
     def body(run: Any) -> list[float] | None:
-        model, loader, step = wrap(run)
-        for index, _ in enumerate(loader):
-            step()
-            if index == 2:
-                break
+        model = train_until_break(run)
         return READS[read](model) if run.is_main else None
 
     assert on_workers(body, pace=parse_pace(pace), elsewhere=elsewhere) == [[expected] * 2, None]
@@ -134,11 +139,7 @@ def test_moving_average_does_not_end_each_period() -> None:
 @pytest.mark.parametrize("users", [{0}, {0, 1}], ids=str)
 def test_edit_after_break_applies_to_shared_model(users: set[int], pace: str, expected: float, elsewhere: bool) -> None:
     def body(run: Any) -> list[float] | None:
-        model, loader, step = wrap(run)
-        for index, _ in enumerate(loader):
-            step()
-            if index == 2:
-                break
+        model = train_until_break(run)
         if run.rank not in users:
             return None
         model[0].data.square_()
