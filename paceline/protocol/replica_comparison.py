@@ -24,6 +24,10 @@ _WHY_AND_FIX_BY_KIND = {
         "no wrapped optimizer trains them, so each worker has what its own script has made of them",
         "change them equally often on all workers; keep what is to differ outside the wrapped model",
     ),
+    "unwrapped models": (
+        "that optimizer's model is not wrapped, so each worker trains its own copy, on its share of the batches",
+        "pass that model and its optimizer to wrap too",
+    ),
     "settings": (
         "each script sets them by a value of its own, such as its loss or its number of batches",
         "decide by run.mean(loss) in place of loss; count steps by run.step, or give all workers the same count "

@@ -23,9 +23,9 @@ from paceline.core.params.closure_probe import ClosureUse, check_required_closur
 from paceline.core.params.optimizers import inner_optimizers, parameter_set, requires_closure
 from paceline.core.params.step_collectives import stepping_class_name
 from paceline.core.patches import patch_list
+from paceline.core.worker.replica_check import UnwrappedModelCheck
 from paceline.core.worker.worker import Worker
 from paceline.run.step_references import call_before_unwrapped_steps
-from paceline.run.unwrapped_models import UnwrappedModelCheck
 
 # Tests run many workers in one process, each in its own thread.
 _adopter_by_thread = WeakValueDictionary[Thread, "OptimizerAdopter"]()
@@ -40,7 +40,7 @@ class OptimizerAdopter:
         self._models = models
         self._wrap = wrap
         self._pid = os.getpid()
-        self._unwrapped_models = UnwrappedModelCheck()
+        self._unwrapped_models = UnwrappedModelCheck(worker.runtime)
         self._wrapped = WeakSet[optim.Optimizer]()  # also those whose wrapping a pipeline has deferred
         # Optimizer that is not wrapped -> how many steps the script had taken when it was created.
         self._num_steps_by_unwrapped = WeakKeyDictionary[optim.Optimizer, int]()
@@ -118,14 +118,10 @@ class OptimizerAdopter:
             return
         if self._trained_parameters(optimizer):
             self._adopt_if_training(optimizer)
-        elif self._should_check_unwrapped_models and self._may_have_own_data:
+        elif self._worker.job.data != "own" and (
+            self._has_wrapped_batch if self._script_may_shard_data else self._may_have_own_data
+        ):
             self._unwrapped_models.before_step(optimizer, self._worker.script_loops.num_steps)
-
-    @property
-    def _should_check_unwrapped_models(self) -> bool:
-        """False on the main worker, which may train a model alone, and where workers may have models of their own."""
-        may_differ = self._script_may_shard_data or self._worker.job.allow_changes
-        return not (may_differ or self._worker.runtime.is_main)
 
     def _adopt_if_training(self, optimizer: optim.Optimizer) -> None:
         """Wraps the optimizer if its step would make the workers' models differ."""
@@ -143,9 +139,13 @@ class OptimizerAdopter:
     def _may_have_own_data(self) -> bool:
         """False for a step that uses no wrapped loader's batch, in a script that has such a loader. Then all workers
         compute the same, or only one of them steps."""
+        has_wrapped_both = self._worker.script_loops.loaders and self._worker.dist_optimizers
+        return self._has_wrapped_batch or self._script_may_shard_data or not has_wrapped_both
+
+    @property
+    def _has_wrapped_batch(self) -> bool:
         loaders = self._worker.script_loops.loaders.values()
-        has_batch = any(each.is_open or (each.is_training and not each.has_stepped_in_loop) for each in loaders)
-        return has_batch or self._script_may_shard_data or not (loaders and self._worker.dist_optimizers)
+        return any(each.is_open or (each.is_training and not each.has_stepped_in_loop) for each in loaders)
 
     @property
     def _script_may_shard_data(self) -> bool:

@@ -12,7 +12,8 @@ from torch import Tensor, nn, optim
 from torch.utils.data import DataLoader
 
 from paceline.errors import ConfigError
-from paceline.paces import Local
+from paceline.paces import Local, Pace, Sync
+from tests.support import replica_warnings
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.regression import assert_close, loss_of, make_data, make_model
 
@@ -150,15 +151,30 @@ def train_second_model(run: Any, before_step: Callable[[nn.Module, nn.Module], o
         script.step(x, y)
 
 
-def test_second_model_that_is_not_wrapped_is_refused() -> None:
-    with pytest.raises(ConfigError, match="trains a model that is not wrapped"):
-        run_job(train_second_model)
+def clamp(second: nn.Module, _: nn.Module) -> object:
+    return [parameter.data.clamp_(-0.01, 0.01) for parameter in second.parameters()]
 
 
-def test_second_model_stays_free_if_it_is_reset_or_on_one_worker() -> None:
-    run_job(lambda run: train_second_model(run, lambda second, model: second.load_state_dict(model.state_dict())))
+@pytest.mark.parametrize("elsewhere", [False, True])
+@pytest.mark.parametrize("habit", ["none", "clamps", "reads its rank"])
+def test_second_model_that_is_not_wrapped_is_found(habit: str, elsewhere: bool) -> None:
+    def body(run: Any) -> None:
+        train_second_model(run, clamp if habit == "clamps" else lambda *_: habit == "none" or run.rank >= 0)
+
+    with replica_warnings.expected() as warnings:
+        run_job(body, elsewhere=elsewhere)
+    assert len(warnings) == 1
+    assert "have different unwrapped models before step" in warnings[0]
+
+
+@pytest.mark.parametrize("pace", [Sync(), Local(4)], ids=str)
+def test_second_model_stays_free_if_it_is_reset(pace: Pace) -> None:
+    run_job(lambda run: train_second_model(run, lambda own, model: own.load_state_dict(model.state_dict())), pace=pace)
+
+
+def test_second_model_stays_free_on_one_worker_or_if_it_begins_differently() -> None:
     run_job(lambda run: train_second_model(run, lambda *_: run.is_main))
-    run_job(train_second_model, allow_changes=True)
+    run_job(lambda run: train_second_model(run, lambda own, _: [*own.parameters()][-1].data.add_(run.rank) is not None))
 
 
 def test_one_worker_can_fine_tune_alone_on_other_data() -> None:

@@ -14,17 +14,19 @@ from itertools import islice
 from numbers import Real
 from threading import get_ident
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 from zlib import crc32
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn, optim
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
 
 from paceline.core.advice.check_events import Check
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.params.optimizers import needs_unsharded_step
+from paceline.core.restart.stored_variables import RESUMED
 from paceline.core.schedules.schedulers import find_schedulers
+from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.protocol.messages import MAX_REPLICA_TEXT, MAX_REPLICA_VALUES, ReplicaKind, ReplicaState
@@ -33,6 +35,7 @@ STEP_INTERVAL = 256  # at ``sync``, steps between two reports
 NUM_EARLY_REPORTS = 32  # for these, an epoch counts as at least a second long
 _MAX_TIME_SHARE = 0.006  # of the epochs' time; the work of the steps and of the launcher comes on top
 _NUM_SAMPLED_VALUES = 32  # of each tensor
+_NUM_UNWRAPPED_TENSORS = 4  # few, since meta-learning may create an optimizer for each step
 _INTEGER_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # ``take`` lacks some dtypes
 
 _Values = dict[str, str]
@@ -221,6 +224,45 @@ class ReplicaCheck(Check):
             f"{key} of optimizer {index}": _describe([group.get(key) for group in optimizer.param_groups])
             for key in (["lr"] if needs_unsharded_step(type(optimizer)) else optimizer.defaults)
         }
+
+
+class UnwrappedModelCheck:
+    """Reports the weights of a model that is not wrapped, before its optimizer's steps 2, 4, 8 and so on.
+
+    Only the first step after each wrapped step counts, since meta-learning has then just reset its copy of the model.
+    Models that begin with different weights or rates are meant to differ, so their reports have different names."""
+
+    def __init__(self, runtime: WorkerRuntime) -> None:
+        self._runtime = runtime
+        # Optimizer -> (the checksum at its first step, its counted steps, ``num_steps`` at the last of them).
+        self._progress_by_optimizer = WeakKeyDictionary[optim.Optimizer, tuple[str, int, int]]()
+
+    def before_step(self, optimizer: optim.Optimizer, num_steps: int) -> None:
+        """``num_steps``: how often the script has stepped its wrapped optimizers."""
+        first, count, last_num_steps = self._progress_by_optimizer.get(optimizer, ("", 0, -1))
+        if num_steps == last_num_steps or self._runtime.num_workers == 1:
+            return
+        if self._runtime.variable_calls.restart_reason and self._runtime.variable_calls.restart_reason != RESUMED:
+            return  # the other workers count from an earlier step
+        count += 1
+        if count.bit_count() == 1:
+            tensors = (each for group in optimizer.param_groups for each in group["params"])
+            trained = [each for each in tensors if isinstance(each, nn.Parameter) and each.grad is not None]
+            hashes = [_hash_sample(each) for each in trained[-_NUM_UNWRAPPED_TENSORS:] if is_plain_dense(each)]
+            checksum = f"{crc32(repr(hashes).encode()):08x}"
+            first = first or f"{checksum} and lr {_describe([optimizer.param_groups[0].get('lr')])}"
+            if count > 1 and not self._are_copies(hashes):
+                position = f"before step {count} of the {type(optimizer).__name__} at {script_call_site()[1]}"
+                values = {f"the checksum, which began as {first},": checksum}
+                self._runtime.report_replica_state(
+                    ReplicaState(position[:MAX_REPLICA_TEXT], {"unwrapped models": values}, None, None)
+                )
+        self._progress_by_optimizer[optimizer] = first, count, num_steps
+
+    def _are_copies(self, hashes: list[str]) -> bool:
+        """True for copies of wrapped parameters, which may differ among the workers unless the pace is ``sync``."""
+        wrapped = (each for model in self._runtime.script_state.models for each in model.parameters())
+        return {*hashes} <= {_hash_sample(each) for each in wrapped if is_plain_dense(each)}
 
 
 def _describe(values: Iterable[Any]) -> str:
