@@ -71,7 +71,7 @@ def test_missed_last_batch_warns(script, assign):
 
 
 @pytest.mark.replicas_may_differ
-def test_loop_that_ends_before_its_shard_is_reported():
+def test_loop_ending_before_shard_end_is_reported():
     assert EPOCH_ENDED_EARLY.what in train(break_with_one_length_for_all, 32, assign="hash")[1]
     assert not train(break_with_one_length_for_all, 32)[1]
 

@@ -71,7 +71,7 @@ for epoch in range(20):
 
 
 @pytest.mark.parametrize("options", [[], ["--allow-changes"]])
-def test_run_ends_if_departure_brings_rate_to_zero_early(runner: Runner, options: list[str]) -> None:
+def test_run_ends_if_rate_reaches_zero_early_after_departure(runner: Runner, options: list[str]) -> None:
     ended = runner.run(SIZED_IN_STEPS, "--workers", "2", *options)
     assert ended.err.count("the learning rate has reached 0 before the end of training") == 1
     assert (ended.code == 0) == bool(options), ended.err
