@@ -1,4 +1,4 @@
-"""Lets saved tensors and random states follow the model, if a restarted script has put it on another device."""
+"""Lets saved values and random states follow the model, if a restarted script has put it on another device."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def find_moved_devices(saved: Sequence[str], present: Sequence[str]) -> dict[str
 def remap_tensor_devices(value: DescribedValue, moved: Mapping[str, str]) -> DescribedValue:
     if not (moved and isinstance(value, ValueNode)):
         return value
-    if value.kind == value_nodes.TENSOR:
+    if value.kind == value_nodes.TENSOR or value.type_name == "torch.device":
         return replace(value, details=[moved.get(str(detail), detail) for detail in value.details])
     return replace(value, items=[remap_tensor_devices(item, moved) for item in value.items]) if value.items else value
 

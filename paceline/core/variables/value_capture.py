@@ -36,6 +36,7 @@ from paceline.core.variables.checksums import SCALAR_TYPES, as_byte_array, is_pl
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.pandas_tables import encode_pandas, is_pandas_type, pandas_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state
+from paceline.core.variables.tensor_views import offset_within
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 
 _MAX_COPIED_BYTES = 1 << 13  # a summary copies tensors up to this size, which is enough for an RNG's state
@@ -52,7 +53,18 @@ _BYTES_PER_ITEM = 16  # bytes that each item of a container counts toward the si
 _MAX_MSGPACK_VALUE_BYTES = 2**32 - 1
 CONTAINER_TYPES = (dict, OrderedDict, defaultdict, Counter, list, tuple, set, frozenset, deque, torch.Size)
 _ARRAY_TYPES = (torch.Tensor, np.ndarray)
-_LEAF_TYPES = (np.generic, Enum, bytes, int, str, PurePath, *RNG_TYPES, *COUNTING_ITERATOR_TYPES)
+_LEAF_TYPES = (
+    np.generic,
+    Enum,
+    bytes,
+    int,
+    str,
+    PurePath,
+    torch.device,
+    torch.dtype,
+    *RNG_TYPES,
+    *COUNTING_ITERATOR_TYPES,
+)
 # Objects from these packages print, plot, log or run things. They are not saved: a restarted script creates its own.
 _IGNORED_PACKAGES = frozenset(
     ("_io", "io", "_thread", "threading", "multiprocessing", "concurrent", "subprocess", "contextlib", "tempfile",
@@ -257,10 +269,8 @@ class ValueCapture:
             version = 0
             if type(value) is not np.ndarray or value.dtype.kind in "OVT":
                 return make_node(value_nodes.OPAQUE, checksum=sampled_checksum(value))
-        elif (index := self._model_tensor_index(value)) is not None:
-            return (
-                make_node(value_nodes.MODEL_TENSOR, details=[index]) if index >= 0 else make_node(value_nodes.IGNORED)
-            )
+        elif (place := self._place_in_model(value)) is not None:
+            return make_node(value_nodes.MODEL_TENSOR if place else value_nodes.IGNORED, details=place)
         elif not is_plain_dense(value):
             return make_node(value_nodes.OPAQUE, checksum=0)
         else:
@@ -285,9 +295,9 @@ class ValueCapture:
             value_nodes.OPAQUE if with_content else value_nodes.PANDAS_TABLE, checksum=pandas_checksum(table)
         )
 
-    def _model_tensor_index(self, tensor: torch.Tensor) -> int | None:
-        """If ``tensor`` is a full view of a wrapped tensor (as in ``state_dict()``), returns that tensor's index.
-        Returns -1 for any other view of a wrapped tensor, and None for a tensor with its own memory."""
+    def _place_in_model(self, tensor: torch.Tensor) -> list[int] | None:
+        """For a view of a wrapped tensor (as in ``state_dict()``), returns the details of its node. They are empty for
+        a part that has an autograd graph, or spans several wrapped tensors. Returns None for any other tensor."""
         if not is_plain_dense(tensor):
             return None
         if self._tensor_indices_by_storage is None:
@@ -299,7 +309,15 @@ class ValueCapture:
                     )
         if (candidates := self._tensor_indices_by_storage.get(tensor.untyped_storage().data_ptr())) is None:
             return None
-        return next((index for index in candidates if tensor.is_set_to(self.model_tensors[index])), -1)
+        if (
+            same := next((each for each in candidates if tensor.is_set_to(self.model_tensors[each])), None)
+        ) is not None:
+            return [same]
+        if not tensor.requires_grad:
+            for index in candidates:
+                if (offset := offset_within(tensor, self.model_tensors[index])) is not None:
+                    return [index, offset, *tensor.shape, *tensor.stride()]
+        return []
 
 
 def _describe_leaf(value: Any, make_node: partial[ValueNode]) -> ValueNode | None:
@@ -308,6 +326,10 @@ def _describe_leaf(value: Any, make_node: partial[ValueNode]) -> ValueNode | Non
             return make_node(value_nodes.CONSTANT, details=["numpy", value.dtype.str], data=value.tobytes())
         case Enum():
             return make_node(value_nodes.CONSTANT, details=["enum", value.name])
+        case torch.device():
+            return make_node(value_nodes.CONSTANT, details=["device", str(value)])
+        case torch.dtype():
+            return make_node(value_nodes.CONSTANT, details=["dtype", str(value)])
         case bytes():
             return make_node(value_nodes.CONSTANT, details=["bytes"], data=value)
         case int() if type(value) is int:
@@ -339,7 +361,7 @@ def _describe_opaque(value: Any, make_node: partial[ValueNode]) -> ValueNode:
         return make_node(value_nodes.OPAQUE, checksum=sampled_checksum(list(value.state.values())))
     if issubclass(type(value), type | FunctionType | MethodDescriptorType | np.ufunc):
         return make_node(value_nodes.IGNORED)
-    if type(value) in (complex, range, slice, bytearray, torch.device, torch.dtype):
+    if type(value) in (complex, range, slice, bytearray):
         return make_node(value_nodes.OPAQUE, checksum=sampled_checksum(repr(value)))
     return make_node(value_nodes.OPAQUE, checksum=sampled_checksum(value))
 

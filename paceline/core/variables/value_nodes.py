@@ -41,14 +41,16 @@ ARRAY = "array"
 RNG = "generator"
 COUNTING_ITERATOR = "counter"
 PANDAS_TABLE = "table"  # a DataFrame or Series of pandas
-CONSTANT = "constant"  # an immutable value that msgpack has no type for, such as a path or a numpy number
-MODEL_TENSOR = "wrapped"  # a parameter or buffer of a wrapped model, which the run itself restores
+CONSTANT = "constant"  # an immutable value that msgpack has no type for, such as a path, a device or a numpy number
+# A parameter or buffer of a wrapped model, which the run itself restores. ``details`` has its index; for a part of it,
+# also the offset, the shape and the strides.
+MODEL_TENSOR = "wrapped"
 CYCLE = "cycle"  # a back-reference inside a value that contains itself
 REFERENCE = "reference"  # an object that a restarted script makes again; ``details`` is its path
 IGNORED = "ignored"  # holds no script state, such as a function, a progress bar, or an object that the run restores
 OPAQUE = "opaque"  # a library's object or a generator: compared, but not saved
 DELETED = "deleted"
-_STATELESS_TYPE_NAMES = ("builtins.range", "builtins.slice", "torch.device", "torch.dtype")
+_STATELESS_TYPE_NAMES = ("builtins.range", "builtins.slice")
 
 
 def diff_values(
@@ -135,7 +137,8 @@ def tensor_nodes(value: DescribedValue) -> Iterator[ValueNode]:
         if value.kind in (TENSOR, ARRAY):
             yield value
         for item in value.items:
-            yield from tensor_nodes(item)
+            if type(item) is ValueNode:
+                yield from tensor_nodes(item)
 
 
 def tensor_checksum(value: DescribedValue) -> int:

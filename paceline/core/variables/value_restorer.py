@@ -23,11 +23,12 @@ from torch import nn
 from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, set_iterator_position
 from paceline.core.interpreter.stack_frames import UNSET, VariableScope
 from paceline.core.variables import value_nodes
-from paceline.core.variables.checksums import as_byte_array, is_plain_dense
+from paceline.core.variables.checksums import as_byte_array, is_plain_dense, sampled_checksum
 from paceline.core.variables.object_attributes import can_create_instance, set_attribute, state_attributes
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
 from paceline.core.variables.setup_objects import iter_references
+from paceline.core.variables.tensor_views import TensorView, part_of, share_memory
 from paceline.core.variables.value_capture import CONTAINER_TYPES, ValueCapture, qualified_type_name
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 
@@ -73,6 +74,11 @@ class ValueRestorer:
         except Exception:  # noqa: BLE001  also of the script's own subclass of a container
             self.failure_reason_by_path[path] = MISMATCH_REASON
 
+    def restore_view(self, view: TensorView) -> None:
+        """Lets a restored tensor share its base's memory again. Call this after all values are restored."""
+        base = self.value_at(view.base_path) if view.base_path else self._built_values_by_id.get(view.base_id)
+        share_memory(self._built_values_by_id.get(view.object_id), base, view)
+
     def set_value(self, path: VariablePath, value: Any) -> None:
         with suppress(LookupError):  # ``restore_value`` reports the path
             _set_child(self._resolve_owner_and_value(path)[0], path[-1], value)
@@ -104,6 +110,10 @@ class ValueRestorer:
         self._num_failures += 1
         return current
 
+    def _record_failed_part(self, current: Any) -> Any:
+        reason = self.failure_reason_by_path.get(self._current_variable_path, NOT_SAVED_REASON)
+        return self._record_failure(reason, current)
+
     def _build_value(self, node: DescribedValue, current: Any) -> Any:
         """Builds the value that ``node`` describes. May change ``current``, the script's current value, in place."""
         if not isinstance(node, ValueNode):
@@ -112,6 +122,8 @@ class ValueRestorer:
             return UNSET
         if node.kind in (value_nodes.IGNORED, value_nodes.CYCLE) and node.object_id not in self._built_values_by_id:
             return current
+        if type(current) in (torch.device, torch.dtype) and node.checksum == sampled_checksum(repr(current)):
+            return current  # up to version 0.8, a snapshot had only this checksum
         if node.checksum is not None:
             is_same = current is not UNSET and value_nodes.are_equal(self._capture.describe(current), node)
             return (
@@ -139,15 +151,7 @@ class ValueRestorer:
             case value_nodes.CONSTANT:
                 return self._build_constant(node)
             case value_nodes.MODEL_TENSOR:
-                tensor = self._capture.model_tensors[int(node.details[0] or 0)]
-                is_same_tensor = isinstance(current, torch.Tensor) and (current is tensor or current.is_set_to(tensor))
-                return (
-                    current
-                    if is_same_tensor
-                    else tensor
-                    if qualified_type_name(type(tensor)) == node.type_name
-                    else tensor.detach()
-                )
+                return self._build_model_tensor(node, current)
             case value_nodes.TENSOR if self._keeps_graphs and is_reusable and current.grad_fn is not None:
                 return self._overwrite_graph_output(self._build_tensor(node, None), current)
             case value_nodes.TENSOR if is_reusable and _is_equal_frozen_parameter(node, current):
@@ -179,10 +183,24 @@ class ValueRestorer:
                 return (self._classes_by_name.get(node.type_name) or _find_imported_enum(node.type_name))[name]
             case ["int", str(digits)]:
                 return int(digits, 16)
+            case ["device", str(name)]:
+                return _available_device(name)
+            case ["dtype", str(name)]:
+                return _find_dtype(name)
             case ["bytes"]:
                 return node.data
         text = node.data.decode(errors="surrogatepass")
         return FilePath(text) if node.details == ["path"] else text
+
+    def _build_model_tensor(self, node: ValueNode, current: Any) -> Any:
+        details: list[Any] = node.details
+        tensor = self._capture.model_tensors[details[0]]
+        if len(details) > 1:
+            offset, *layout = details[1:]
+            tensor = part_of(tensor, offset, layout[: len(layout) // 2], layout[len(layout) // 2 :])
+        if isinstance(current, torch.Tensor) and (current is tensor or current.is_set_to(tensor)):
+            return current
+        return tensor if qualified_type_name(type(tensor)) == node.type_name else tensor.detach()
 
     def _build_tensor(self, node: ValueNode, current: Any) -> Any:
         details: list[Any] = node.details
@@ -194,7 +212,7 @@ class ValueRestorer:
             current[...] = array
             return current
         name, device, is_trained, *shape = details
-        dtype = vars(torch)[name.removeprefix("torch.")]
+        dtype = _find_dtype(name)
         flat = (
             torch.frombuffer(bytearray(node.data), dtype=dtype)
             if node.data
@@ -233,11 +251,25 @@ class ValueRestorer:
 
     def _build_object(self, node: ValueNode, current: Any, *, is_reusable: bool) -> Any:
         # After ``best = model``, ``current`` is the wrapped model itself. Do not load a saved copy into it.
-        if not is_reusable or self._would_overwrite_model(node, current):
-            kind = self._classes_by_name.get(node.type_name)
-            if kind is None or not can_create_instance(kind):
-                return self._record_failure(NOT_CREATED_REASON, current)
-            current = self._new_instance(kind)
+        if is_reusable and not self._would_overwrite_model(node, current):
+            self._restore_attributes(node, current)
+            return current
+        kind = self._classes_by_name.get(node.type_name)
+        if kind is None or not can_create_instance(kind):
+            return self._record_failure(NOT_CREATED_REASON, current)
+        new = self._new_instance(kind)
+        num_built = len(self._built_values_by_id)
+        is_complete = False
+        try:
+            self._restore_attributes(node, new)
+            is_complete = get_children(new).keys() >= set(node.keys)
+        finally:
+            # No other variable may get an incomplete object either, or a part that refers back to it.
+            while not is_complete and len(self._built_values_by_id) > num_built:
+                self._built_values_by_id.popitem()
+        return new if is_complete else self._record_failed_part(current)
+
+    def _restore_attributes(self, node: ValueNode, current: Any) -> None:
         self._overwritten_ids.add(id(current))
         self._built_values_by_id[node.object_id] = current
         before = get_children(current)
@@ -248,7 +280,6 @@ class ValueRestorer:
         for name, child in saved.items():
             if (new := self._build_child(child, before.get(name, UNSET))) is not before.get(name, UNSET):
                 set_attribute(current, name, new)
-        return current
 
     def _would_overwrite_model(self, node: ValueNode, current: Any) -> bool:
         """True if ``current`` is a wrapped model, and ``node`` describes a copy, which has parameters of its own. A
@@ -287,9 +318,7 @@ class ValueRestorer:
         )
         children = [self._build_child(item, before.get(key, UNSET)) for key, item in zip(keys, node.items, strict=True)]
         if any(child is UNSET for child in (*children, *(keys if node.keys else ()))):
-            return self._record_failure(
-                self.failure_reason_by_path.get(self._current_variable_path, NOT_SAVED_REASON), current
-            )
+            return self._record_failed_part(current)
         if issubclass(kind, tuple | frozenset):
             return kind(children) if kind in CONTAINER_TYPES else tuple.__new__(kind, children)
         new = (
@@ -325,6 +354,12 @@ def _is_equal_frozen_parameter(node: ValueNode, current: Any) -> bool:
         and node.details == [str(current.dtype), str(current.device), False, *current.shape]
         and as_byte_array(current).tobytes() == node.data
     )
+
+
+def _find_dtype(name: str) -> torch.dtype:
+    if not isinstance(dtype := vars(torch)[name.removeprefix("torch.")], torch.dtype):
+        raise TypeError(name)
+    return dtype
 
 
 def _find_imported_enum(type_name: str) -> Any:

@@ -26,6 +26,7 @@ from paceline.core.variables.moved_devices import (
 from paceline.core.variables.setup_objects import find_setup_objects
 from paceline.core.variables.setup_texts import SetupTexts
 from paceline.core.variables.temporary_paths import temporary_root
+from paceline.core.variables.tensor_views import TensorView, find_views, saved_tensors_by_id
 from paceline.core.variables.text_hashes import hash_text
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
@@ -44,6 +45,7 @@ class VariableChange(msgspec.Struct, array_like=True, frozen=True):
     model_devices: tuple[str, ...] = ()  # the model's accelerators when the value was saved
     # (address, variable path of its object) for each ``id()`` used as a key or value; the path is empty if unknown.
     addresses: tuple[tuple[int, tuple[Scalar, ...]], ...] = ()
+    views: tuple[TensorView, ...] = ()  # the tensors in ``value`` that share another tensor's memory
 
     def moved_to(self, model_devices: Sequence[str]) -> VariableChange:
         moved = find_moved_devices(self.model_devices, model_devices)
@@ -156,7 +158,7 @@ class VariableTracker:
                 changes.append(
                     VariableChange(*self._setup_texts.hide(path, value), _as_stored_initial(before), is_saved, devices)
                 )
-        return _with_address_paths(changes, view)
+        return _with_views(_with_address_paths(changes, view), view)
 
     def _diff_against_initial(
         self, view: VariablesView
@@ -230,6 +232,8 @@ class VariableTracker:
                 restorer.restore_value(change.path, change.value)
             else:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
+        for tensor_view in (each for change in changes for each in change.views):
+            restorer.restore_view(tensor_view)
         return failures | dict.fromkeys(stale_paths, ADDRESS_REASON) | restorer.failure_reason_by_path | text_failures
 
     def reset_numbers(self, names: Collection[str]) -> None:
@@ -315,6 +319,23 @@ def _with_address_paths(changes: list[VariableChange], view: VariablesView) -> l
     return [
         msgspec.structs.replace(change, addresses=tuple((address, paths[address]) for address in addresses))
         for change, addresses in zip(changes, found, strict=True)
+    ]
+
+
+def _with_views(changes: list[VariableChange], view: VariablesView) -> list[VariableChange]:
+    saved = saved_tensors_by_id(change.value for change in changes if change.is_saved)
+    if not saved or not (found := [*find_views(saved, view.value_capture.values_by_id.values())]):
+        return changes
+    unsaved_bases = {each.base_id for each in found} - saved.keys()
+    paths = find_paths(view.describe_live_variables(), unsaved_bases) if unsaved_bases else {}
+    view_by_id = {
+        each.object_id: msgspec.structs.replace(each, base_path=paths.get(each.base_id, ())) for each in found
+    }
+    return [
+        msgspec.structs.replace(
+            change, views=tuple(view_by_id[key] for key in saved_tensors_by_id([change.value]) if key in view_by_id)
+        )
+        for change in changes
     ]
 
 

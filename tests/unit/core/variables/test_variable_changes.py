@@ -151,6 +151,36 @@ RESTORED = {
         "if n == 0: state = model.state_dict()",
         "state['0.weight'].data_ptr() == model[0].weight.data_ptr()",
     ),
+    "parts of the model's tensors": (
+        "parts = None",
+        "if n == 0: parts = [model[0].weight.data.t()[1], model[0].bias.data[1]]",
+        "[part.fill_(5) for part in parts], model[0].weight, model[0].bias",
+    ),
+    "a moving average that is updated through its state_dict": (
+        "tensors, average = [], copy.deepcopy(model)",
+        "if n == 0: tensors = list(average.state_dict().values())\nfor one in tensors: one += 1",
+        "tensors[0].add_(1), average[0].weight",
+    ),
+    "views of a new tensor": (
+        "parts = flat = None",
+        "if n == 0: flat = torch.arange(8.0); parts = [flat[:2], flat[2:].view(2, 3).t(), flat[7], flat[:1].expand(2)]",
+        "flat.neg_(), parts",
+    ),
+    "a new view of an unchanged tensor": (
+        "table, row = {'rows': torch.zeros(3, 5000)}, None",
+        "row = table['rows'][n % 3]",
+        "row.add_(1).sum(), table['rows'].sum(1)",
+    ),
+    "a new tensor that earlier ones were moved into": (
+        "a, b, flat = torch.ones(2), torch.ones(2), None",
+        "if n == 0: flat = torch.arange(4.0); a.data, b.data = flat.chunk(2)",
+        "flat.neg_(), a, b",
+    ),
+    "a new object with a device and a dtype": (
+        "a = collections.defaultdict(Slotted)",
+        "a[n].count = torch.device('cpu'), torch.bfloat16",
+        "{key: value.count for key, value in a.items()}",
+    ),
     "new wrapper that the model refers to, as through a trainer": (
         "model.holders = []",
         "model.holders = [nn.Sequential(model)]",
@@ -209,6 +239,13 @@ def test_unrestorable_value_is_reported_and_rest_restored(setup, body, reason, t
     text = script(f"{setup}\nb = 0", f"{body}\nb += 1", "b, a is a", in_function=True)
     result, oracle, failures, _ = run_with_restart(tmp_path, text, monkeypatch)
     assert (result, failures) == (oracle, {"a": reason})
+
+
+@pytest.mark.parametrize("part", ["queue.Queue()", "lambda: 0", "collections.defaultdict(lambda: 0)"])
+def test_incomplete_object_is_installed_under_no_name(part, tmp_path, monkeypatch):
+    text = script("a = b = None", f"if n == 0: a = b = Row({part})", "a is None, b is None", in_function=True)
+    result, _, failures, _ = run_with_restart(tmp_path, text, monkeypatch)
+    assert (result, set(failures)) == ("(True, True)", {"a", "b"})
 
 
 TABLES = {
