@@ -481,7 +481,7 @@ TORCH_GROUPS = Patch(
     "torch.distributed.rendezvous:_create_c10d_store",
     *_in_each("torch.distributed", "barrier all_gather_object gather_object scatter_object_list"),
     "torch.distributed.distributed_c10d:broadcast",  # for broadcast_object_list
-    "torch.distributed.algorithms.join:Join.__enter__",
+    *_in_each("torch.distributed.algorithms.join", "Join.__enter__ Join.__exit__"),
     "torch.distributed.pipelining.schedules:_PipelineSchedule._compute_loss",
     "torch.optim:Optimizer._patch_step_function",
     "torch.autograd:backward",

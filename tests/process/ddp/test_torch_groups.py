@@ -13,7 +13,7 @@ from tests.support.ddp.outcomes import assert_close, read_outcome
 from tests.support.ddp.sharded import KINDS, commands, trained_steps
 from tests.support.processes import pause_points
 from tests.support.processes.resumes import resume_run
-from tests.support.processes.runner import Runner
+from tests.support.processes.runner import CommandResult, Runner
 from tests.support.released_version import Release
 
 pytestmark = pytest.mark.timeout(400)
@@ -119,6 +119,31 @@ def test_script_without_checkpoints_says_why_and_finishes(case: str, runner: Run
     assert_finished(ended)
     assert reason in ended.out + ended.err
     assert not [*ended.directory.glob("checkpoints/step-*")]
+
+
+@pytest.mark.long
+def test_script_with_uneven_inputs_continues_from_checkpoint(runner: Runner) -> None:
+    def run(*options: str, args: list[str]) -> CommandResult:
+        script = snippets.SETUP + snippets.UNEVEN_EPOCHS
+        return runner.run(script, "--workers", "2", *TORCH_GROUPS, "--checkpoint-every", "3", *options, args=args)
+
+    def pop_weights() -> list[str]:
+        paths = sorted(runner.cwd.glob("weights-*.txt"))
+        weights = [path.read_text() for path in paths]
+        for path in paths:
+            path.unlink()
+        return weights
+
+    ended = run(args=[])
+    assert (ended.code, "warning:" in ended.out + ended.err) == (0, False), ended.out + ended.err
+    expected = pop_weights()
+    killed = run(args=["3:4"])
+    assert "continues from the checkpoint of step" in killed.out + killed.err
+    assert pop_weights() == expected
+    stopped = run("--steps", "6", args=[])
+    assert (stopped.code, pop_weights()) == (0, []), stopped.err
+    assert_finished(resume_run(runner, stopped, "--steps", "1000"))
+    assert pop_weights() == expected
 
 
 @pytest.mark.long

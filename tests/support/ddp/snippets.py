@@ -49,6 +49,23 @@ model = DistributedDataParallel(module)
 with model.join():
     train(model, 4 + rank)
 """
+# Rank 1 has two more batches in each epoch. It kills itself once, in the step that its argument names.
+UNEVEN_EPOCHS = """
+import os, signal, sys
+torch.manual_seed(rank)
+model = DistributedDataParallel(module)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+for epoch in range(5):
+    with model.join():
+        for index in range(3 + 2 * rank):
+            if rank and f"{epoch}:{index}" in sys.argv and not os.access("died", os.F_OK):
+                os.symlink(".", "died")
+                os.kill(os.getpid(), signal.SIGKILL)
+            optimizer.zero_grad()
+            model(torch.randn(4, 2)).square().mean().backward()
+            optimizer.step()
+print(module.weight.tolist(), file=open(f"weights-{rank}.txt", "w"), flush=True)
+"""
 
 # By case: the script, and a regular expression for what the error must name.
 NEED_TORCH_GROUPS = {
@@ -77,7 +94,6 @@ WITHOUT_CHECKPOINTS = {
         "do not reach optimizer.step() together",
     ),
     "unequal_steps": (SETUP + "train(module, 3 + 4 * rank)\n", "do not reach optimizer.step() together"),
-    "join": (SETUP + _JOIN, "with DDP's join"),
     "open_call": (
         SETUP + _STEP.format("work = dist.all_reduce(torch.ones(1), async_op=True)", "work.wait()"),
         "an asynchronous call",

@@ -20,6 +20,7 @@ _NUM_FIRST_ROUNDS = 5
 _FIRST_TIMEOUT_S = 30.0
 _PASSED = "passed"
 _BROKEN = "broken"
+_UNEVEN = "uneven"
 
 
 def has_queued_gpu_work() -> bool:
@@ -45,11 +46,12 @@ class StoreBarrier:
         self._round = 0
         self._last_round_s = time.monotonic()
         self.is_broken = False
+        self.is_uneven = False  # True from the round that a rank has skipped, until this rank calls ``skip_rounds``
 
     def wait(self) -> bool:
         """Returns True once all ranks have arrived. Waits for the timeout plus this rank's time since the last round.
         If rank 0 is lost, raises the error of torch's store."""
-        if self.is_broken:
+        if self.is_broken or self.is_uneven:
             return False
         self._round += 1
         key = f"outcome-{self._round}"
@@ -62,7 +64,16 @@ class StoreBarrier:
             outcome = self._store.compare_set(key, "", _BROKEN)  # returns the earlier outcome, if there is one
         self._last_round_s = time.monotonic()
         self.is_broken = outcome.decode() == _BROKEN
-        return not self.is_broken
+        self.is_uneven = outcome.decode() == _UNEVEN
+        return outcome.decode() == _PASSED
+
+    def skip_rounds(self) -> None:
+        """Makes the other ranks' ``wait`` return False at once, until they call this method too. Does not block."""
+        if not (self.is_broken or self.is_uneven):
+            self._round += 1
+            self.is_broken = self._store.compare_set(f"outcome-{self._round}", "", _UNEVEN).decode() == _BROKEN
+            self._store.add("arrivals", 1)
+        self.is_uneven = False
 
     def _wait_for_key(self, key: str, timeout_s: float) -> None:
         """NCCL's collectives do not block the CPU. So this rank may get here while its GPU still waits for a slow rank,

@@ -2,14 +2,14 @@
 
 In each iteration, the worker steps a *clock*: a wrapped optimizer of one number. So progress, stops and checkpoints are
 the usual ones. No collective is recorded: all ranks restart together, train two steps, skip to the checkpoint's
-snapshot, and overwrite their shards.
+snapshot, and overwrite their shards. Within DDP's ``join``, only the steps that all ranks take are counted.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -65,6 +65,7 @@ class TorchGroupWorker(DdpWorker):
         self._clock = nn.Parameter(torch.zeros(1, dtype=torch.float32, device="cpu"))
         self._are_gradients_averaged = True  # the clock's are the same on all ranks
         self._is_in_clock_step = False
+        self._is_in_join = False
         self._stepped_ids = set[int]()  # of the optimizers that have stepped in this iteration
         self._num_uncounted_steps = 0
         self._passes_at_step_by_id = dict[int, int]()  # the number of backward passes at an optimizer's last step
@@ -143,23 +144,34 @@ class TorchGroupWorker(DdpWorker):
         if self._is_in_clock_step:
             return
         if torch._C._current_graph_task_id() != -1:
-            self.stop_counting_steps("an optimizer steps within the backward pass")
+            self._stop_counting_steps("an optimizer steps within the backward pass")
         is_at_limit = self.job.steps is not None and self.log.num_steps + self._num_uncounted_steps >= self.job.steps
         if (self.runtime.finished or is_at_limit) and self._begins_iteration(optimizer) and not self.log.is_replaying:
-            raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
+            self._exit_at_limit()
         if not self._barrier.is_broken and self._snapshotter.add_optimizer(optimizer):
             self._num_registrations += 1
             if not self.log.num_steps:
                 shards = map(local_shard, self._snapshotter.optimizers[-1].parameters)
                 self._check_initial_weights("the first step's weights", [*filter(is_plain_dense, shards)])
 
+    def _exit_at_limit(self) -> None:
+        """Ends the script for ``--steps`` or ``--until-loss``, unless a rank in ``join`` waits for this one."""
+        if not self._is_in_join or self._barrier.wait() or self._barrier.is_broken:
+            raise SystemExit(0)
+
     def after_script_step(self, optimizer: optim.Optimizer, result: Any) -> Any:
         if not self._begins_iteration(optimizer):
             self._stepped_ids.add(id(optimizer))
             return result
         self._stepped_ids = {id(optimizer)}
-        if not (self.log.is_replaying or self._barrier.is_broken or self._barrier.wait()):
-            self.stop_counting_steps("the ranks do not reach optimizer.step() together")
+        must_wait = (self._is_in_join or not self.log.is_replaying) and not self._barrier.is_broken
+        if must_wait and not self._barrier.wait():
+            if self._barrier.is_uneven:
+                self._loss = None
+                if self._lockstep.is_stop_requested and not self.log.num_steps:  # a rank may have no inputs at all
+                    raise KeyboardInterrupt
+                return result
+            self._stop_counting_steps("the ranks do not reach optimizer.step() together")
         if self._barrier.is_broken:
             self._num_uncounted_steps += 1
             if self._lockstep.is_stop_requested:
@@ -174,6 +186,14 @@ class TorchGroupWorker(DdpWorker):
             self.runtime.script_state.shards = None
         result, self.closure_result.loss = self.closure_result.loss, None
         return result
+
+    def enter_join(self) -> None:
+        self._is_in_join = True
+
+    def exit_join(self) -> None:
+        self._is_in_join = False
+        with suppress(torch.distributed.DistError):  # rank 0 is lost, which the next collective reports
+            self._barrier.skip_rounds()
 
     def _begins_iteration(self, optimizer: optim.Optimizer) -> bool:
         """True for the first optimizer that steps again. Ranks may have different numbers of optimizers."""
@@ -191,7 +211,7 @@ class TorchGroupWorker(DdpWorker):
             self._lockstep.save_checkpoint_if_due()  # now, since the script is about to change its shards
             self._replay_report.flush()
 
-    def stop_counting_steps(self, why: str) -> None:
+    def _stop_counting_steps(self, why: str) -> None:
         """Lets the script run on as under torchrun."""
         if self.log.has_steps_to_replay:
             raise self.log.divergence_error("optimizer.step", "steps that cannot be saved")

@@ -29,7 +29,10 @@ class TrainingObserver(Protocol):
     def after_script_step(self, optimizer: optim.Optimizer, result: Any) -> Any:
         """Called only for the outermost step. Returns what the script gets from ``step()``."""
 
-    def stop_counting_steps(self, why: str) -> None: ...
+    def enter_join(self) -> None: ...
+
+    def exit_join(self) -> None:
+        """Called when this rank has run out of inputs in DDP's ``join``, before it waits for the other ranks."""
 
 
 def observe_training(observer: TrainingObserver) -> None:
@@ -56,8 +59,13 @@ def observe_training(observer: TrainingObserver) -> None:
 
     def enter_join(original: Callable[..., Any], join: Any) -> Any:
         if join._enable:
-            observer.stop_counting_steps("with DDP's join, the ranks may take different numbers of steps")
+            observer.enter_join()
         return original(join)
+
+    def exit_join(original: Callable[..., Any], join: Any, *error: Any) -> Any:
+        if join._enable:
+            observer.exit_join()
+        return original(join, *error)
 
     def share_files(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with file_sharing.current.around_collective():
@@ -65,6 +73,7 @@ def observe_training(observer: TrainingObserver) -> None:
 
     patch = patch_list.TORCH_GROUPS
     patch.wrap("Join.__enter__", enter_join)
+    patch.wrap("Join.__exit__", exit_join)
     for name in ("barrier", "all_gather_object", "gather_object", "scatter_object_list", "broadcast"):
         patch.wrap(name, share_files)  # torch.distributed.checkpoint synchronizes with the last four
     call_after_import({"torch.distributed.pipelining": lambda _: patch.wrap("_compute_loss", compute_loss)})

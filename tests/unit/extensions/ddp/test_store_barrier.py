@@ -17,3 +17,15 @@ def test_barrier_outlasts_timeouts_while_device_is_busy(num_busy_waits):
         return answers.pop()
 
     assert StoreBarrier(store, 0, 2, 0.01, is_device_busy).wait() is bool(num_busy_waits)
+
+
+def test_rank_without_inputs_lets_others_pass_until_they_have_none():
+    store = HashStore()
+    short, long = (StoreBarrier(store, rank, 2, 0.01) for rank in range(2))
+    for num_extra_steps in (2, 0, 1):
+        short.skip_rounds()
+        assert [long.wait() for _ in range(num_extra_steps)] == [False] * num_extra_steps
+        long.skip_rounds()
+    assert not (short.is_broken or long.is_broken or long.is_uneven)
+    store.add("arrivals", 1)
+    assert long.wait()
