@@ -8,6 +8,8 @@ name is an error: the library probably still does that work, under a name that p
 
 from __future__ import annotations
 
+import ctypes
+import gc
 import itertools
 import os
 import platform
@@ -25,6 +27,7 @@ from paceline.errors import HostError
 from paceline.system.loaded_modules import module_globals
 
 _INHERITED = object()  # placeholder for the original value if a class inherits the patched attribute
+_IMMUTABLE_TYPE_FLAG = 1 << 8  # ``Py_TPFLAGS_IMMUTABLETYPE``
 
 
 class Patch:
@@ -147,6 +150,18 @@ class Patch:
                         _link(outer, targets, layer.original)
                     return
 
+    def unwrap_with_imports(self, names: Iterable[str], modules: Iterable[object]) -> None:
+        """Like ``unwrap``, and also reaches those ``modules`` that have imported the functions, under any name."""
+        layer_by_id = {}
+        for name in names:
+            layers = _installed_layers(self._find_targets(name)[0])
+            layer_by_id |= {id(each.function): each for each in layers if each.patch is self}
+            self.unwrap(name)
+        for variables in map(module_globals, modules):
+            for name, value in list(variables.items()):
+                if id(value) in layer_by_id:
+                    variables[name] = layer_by_id[id(value)].original
+
     def register(self, name: str, *args: Any, **kwargs: Any) -> Any:
         """Calls a target such as ``sys.addaudithook``, which adds a hook for the whole process."""
         (target,) = self._find_targets(name)
@@ -260,10 +275,19 @@ def _link(outer: _Layer | None, targets: list[str], function: Callable[..., Any]
         outer.original = function
     else:
         for target in targets:
-            setattr(*resolve_target(target), function)
+            _set_function(*resolve_target(target), function)
             # In Python 3.13, ``Path.glob`` keeps its own references to ``os.scandir`` and ``os.lstat``.
             if target in ("os:scandir", "os:lstat") and sys.version_info[:2] == (3, 13):
                 setattr(*resolve_target(target.replace("os:", "glob:_StringGlobber.")), staticmethod(function))
+
+
+def _set_function(owner: Any, name: str, function: Callable[..., Any]) -> None:
+    """Also changes a class that is written in C. A subclass in its place would break ``isinstance`` and pickling."""
+    if isinstance(owner, type) and owner.__flags__ & _IMMUTABLE_TYPE_FLAG:
+        gc.get_referents(vars(owner))[0][name] = function
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
+    else:
+        setattr(owner, name, function)
 
 
 def _make_patched_function(layer: _Layer, target: str) -> Callable[..., Any]:
@@ -294,5 +318,6 @@ class _PatchedBuiltin(partial[Any]):
     def __get__(self, *_: Any) -> _PatchedBuiltin:
         return self
 
-    def __reduce__(self) -> str:
-        return self.__name__
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        target = f"{self.__module__}:{self.__name__}"
+        return self.__name__ if resolve_name(target) is self else (resolve_name, (target,))  # after ``unwrap``

@@ -99,6 +99,12 @@ LIBRARY_IMPORTS = Patch(
     when="in each worker",
     why="the patches of a library are installed when the script imports it",
 )
+DATED_NAMES = Patch(
+    *_in_each("time", "strftime ctime asctime time time_ns"),
+    *_in_each("datetime", "date.isoformat datetime.isoformat datetime.timestamp"),
+    when="in each worker, until training begins",
+    why="a restarted script gets the same names for its dated directories and files",
+)
 
 # --- streams ---
 

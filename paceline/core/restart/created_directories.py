@@ -30,7 +30,7 @@ class CreatedDirectories:
         self._list_file_path = os.path.abspath(directory / DIRECTORY_LIST_FILE)
         # Without the list, a directory that has changed since this time counts as another worker's.
         self.start_s = math.inf if directory.is_dir() else time.time() - _START_SLACK_S
-        self._tried_directories = set[str]()
+        self.tried_directories = set[str]()
         self.created_before_restart = self._read_list()
         patch_list.RECORDED_DIRECTORIES.wrap("mkdir", self._mkdir_and_record)
 
@@ -46,9 +46,9 @@ class CreatedDirectories:
         try:
             mkdir(path, mode, dir_fd=dir_fd)
         except FileExistsError:
-            if directory in self._tried_directories or not self._is_made_by_other_worker(directory):
+            if directory in self.tried_directories or not self._is_made_by_other_worker(directory):
                 raise
-        self._tried_directories.add(directory)
+        self.tried_directories.add(directory)
 
     def _is_made_by_other_worker(self, directory: str) -> bool:
         if is_cache_path(directory) or one_process_script.has_own_results or not os.path.isdir(directory):

@@ -28,6 +28,7 @@ from paceline.core.variables.setup_texts import SetupTexts
 from paceline.core.variables.temporary_paths import temporary_root
 from paceline.core.variables.tensor_views import TensorView, find_views, saved_tensors_by_id
 from paceline.core.variables.text_hashes import hash_text
+from paceline.core.variables.timers import Timers
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import TOO_LARGE_REASON, ValueRestorer
@@ -97,6 +98,7 @@ class VariableTracker:
         # "scope variable" -> checksum of the variable's tensors or temporary path, if it has either.
         self.initial_checksums: dict[str, int] = {}
         self._seen_scope_names = set[str]()
+        self.timers = Timers(lambda: self._imported_module_scopes | self._get_scopes())
         # Only of the first scopes: a function that is called later may begin with results of the training.
         self._setup_values: DescribedVariables = {}
         self._setup_texts = SetupTexts(())
@@ -112,6 +114,7 @@ class VariableTracker:
             view = self.current_view()
             described = view.describe_all(view.scopes.keys() - self._seen_scope_names)
             self._initial_values |= described
+            self.timers.record_initial_values(self._seen_scope_names)
             if not self._seen_scope_names:
                 self._setup_values = described
                 variables = (pair for scope in view.scopes.values() for pair in scope.read_variables().items())
@@ -176,7 +179,7 @@ class VariableTracker:
                 for path, old, new in value_nodes.diff_values(key, before, now, seen):
                     if _is_model_tensor(old, model_tensor_ids) and _is_same_object(old, new):
                         continue  # only its index has changed, since an optimizer was wrapped
-                    if not (is_timestamp(new) and old is not MISSING) and not (
+                    if not (self.timers.is_restored(new) or (is_timestamp(new) and old is not MISSING)) and not (
                         isinstance(new, ValueNode) and new.kind in (value_nodes.IGNORED, value_nodes.CYCLE)
                     ):
                         yield path, old, new

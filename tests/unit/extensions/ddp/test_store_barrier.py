@@ -26,6 +26,6 @@ def test_rank_without_inputs_lets_others_pass_until_they_have_none():
         short.skip_rounds()
         assert [long.wait() for _ in range(num_extra_steps)] == [False] * num_extra_steps
         long.skip_rounds()
-    assert not (short.is_broken or long.is_broken or long.is_uneven)
+    assert (short.is_broken, long.is_broken, long.is_uneven) == (False, False, False)
     store.add("arrivals", 1)
     assert long.wait()
