@@ -81,8 +81,9 @@ def test_stop_in_final_evaluation_resumes_after_peer_ended(kind: str, pace: str,
     (result,) = re.findall("RESULT.*", stopped.out)
     assert result in resumed.out
     assert (runner.cwd / "final.pt").exists()
+    is_replayed = (kind, pace) == ("ddp", "sync")
     for ended in (stopped, resumed):
-        assert f"the checkpoint of step {steps} lacks the state of worker 1\n" in ended.err
+        assert (f"the checkpoint of step {steps} lacks the state of worker 1\n" in ended.err) != is_replayed
 
 
 LOSING_WORKER_1 = """

@@ -41,6 +41,8 @@ def last_recorded_step(state: dict[str, Any], job: Job) -> int:
 def missing_state_warning(path: Path, step: int, job: Job) -> str:
     """Returns a warning if the checkpoint at ``path`` lacks the state of one of the job's workers; else ""."""
     ranks = [rank for rank in read_missing_workers(path) or () if rank < job.workers]
+    if job.is_ddp_script and job.pace.averages_gradients:  # a replay of its history restores such a rank
+        ranks = [each for each in ranks if not any(path.glob(f"{variable_files.CHECKPOINT_FILE_PREFIX}{each}.*"))]
     if not ranks:
         return ""
     return missing_workers_warning(step, ranks, CheckpointStore(path.parent.parent).list_checkpoint_paths())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 
 import pytest
@@ -46,6 +47,26 @@ def test_ctrl_c_and_resume_matches_torchrun(script: str, runner: Runner, oracle:
     assert f"Stopped. Continue with: paceline resume {stopped.directory.name}" in stopped.err
     assert "warning:" not in stopped.out + stopped.err
     assert_matches_torchrun(resume_run(runner, stopped), oracle(script), faults)
+
+
+@pytest.mark.parametrize(
+    "pace", [pytest.param("sync", marks=pytest.mark.slow), pytest.param("local:4", marks=pytest.mark.long)]
+)
+def test_checkpoint_of_stop_holds_history_of_killed_rank(pace: str, runner: Runner, oracle: Oracle) -> None:
+    pause_points.prepare(runner, [18])
+    faults = "0:before_step:18:pause,0:before_step:18"
+    running = start_paceline(runner, "ddp_loop.py", "--pace", pace, faults=faults)
+    with pause_points.paused_at(runner, running, 18) as events:
+        running.signal(signal.SIGINT)
+        events.wait_for_output("stopping after this step")
+    stopped = running.end()
+    assert f"Continue with: paceline resume {stopped.directory.name}" in stopped.err
+    shutil.rmtree(stopped.directory / "variables")  # as on a standby
+    resumed = resume_run(runner, stopped)
+    assert (resumed.code, resumed.summary["steps"]) == (0, 48), resumed.err
+    assert ("lacks the state of worker 0" in stopped.err) == (pace != "sync")
+    if pace == "sync":
+        assert_matches_torchrun(resumed, oracle("ddp_loop.py"), faults)
 
 
 @pytest.mark.long
