@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.support.processes.runner import Runner
@@ -81,3 +83,70 @@ def test_leased_schedule_ends_on_worker_that_gets_no_more_batches(runner: Runner
     assert stopped.code == 130, stopped.err
     ended = runner.paceline("resume")
     assert "scheduler: 12" in ended.out, ended.out + ended.err
+
+
+# The time for snapshots is spent in the first epoch. Step 9 is the last before an evaluation.
+EVALUATED_LOOP = """
+held_out = run.wrap(torch.utils.data.DataLoader(range(4)))
+total, history = 0.0, []
+
+def train(x):
+    global total
+    process_context.current_worker.script_loops.script_variables.time_budget.record_snapshot_cost(1000, 0)
+    total += weight.item() * x.item()
+    if run.step == 8 and "STOP" in os.environ:
+        stop()
+    step()
+
+@torch.no_grad()
+def evaluate():
+    history.append(run.sum(sum(weight.item() + x.item() for x in held_out)))
+
+for epoch in range(4):
+{epoch}
+print("result:", run.step, run.sum(total), history)
+"""
+EPOCHS = {
+    "break": """
+    for index, x in enumerate(loader):
+        train(x)
+        if index == 2:
+            break
+    evaluate()
+    if run.finished:
+        break
+""",
+    "next": """
+    batches = iter(loader)
+    for _ in range(3):
+        train(next(batches))
+    evaluate()
+""",
+    "within": """
+    for x in loader:
+        train(x)
+        if run.step % 3 == 0:
+            evaluate()
+""",
+}
+
+
+@pytest.mark.parametrize(
+    ("shape", "options"),
+    [
+        pytest.param("break", "--workers 2", marks=pytest.mark.slow),
+        pytest.param("next", "--workers 2 --pace local:3", marks=pytest.mark.long),
+        pytest.param("within", "--workers 2", marks=pytest.mark.long),
+        pytest.param("break", "--workers 2 --checkpoint-every 9", marks=pytest.mark.long),
+        pytest.param("break", "--hosts localhost:2 --checkpoint-every 9", marks=pytest.mark.long),
+    ],
+)
+def test_checkpoint_before_evaluation_needs_no_time_for_snapshots(shape: str, options: str, runner: Runner) -> None:
+    script = SETUP + EVALUATED_LOOP.format(epoch=EPOCHS[shape])
+    arguments = *options.split(), "--check-first-step", "off"
+    (expected,) = re.findall("result:.*", runner.run(script, *arguments).out)
+    if "--checkpoint-every" not in options:
+        assert runner.start_run(script, *arguments, STOP="1").end().code == 130
+    ended = runner.paceline("resume", *["--steps", "99"] * ("--checkpoint-every" in options))
+    assert "continues after step 9," in ended.out + ended.err
+    assert (expected in ended.out, "may differ" in ended.out + ended.err) == (True, False), ended.out + ended.err

@@ -90,6 +90,9 @@ class WorkerCheckpointer:
         self.due_checkpoint_id = 0
         self._due_checkpoint_step = 0
         self._last_saved_checkpoint_id = 0
+        # True while the due checkpoint waits for the script's next training batch, where a snapshot of its variables
+        # is possible. Set only if all workers took its step, since a worker that stops would be missing in ``run.sum``.
+        self.awaits_snapshot = False
         self._should_save_shared_state = False
         self._backup_writer: BackupWriter | None = None
         self.has_training_ended = False
@@ -192,6 +195,7 @@ class WorkerCheckpointer:
                 self._save()
 
     def _save(self) -> None:
+        self.awaits_snapshot = False
         self._progress.send_metrics_before_checkpoint()
         start_s = time.monotonic()
         backup, self._backup_writer = self._backup_writer, None

@@ -94,11 +94,22 @@ class EpochTracker:
     def on_step_boundary(self, should_save: bool = True) -> None:
         """Between two optimizer steps, saves a due checkpoint (if ``should_save``), and lets workers join and leave."""
         self.finish_loops_left_by_break()
-        if should_save:
-            self._components.checkpointer.save_if_due()
+        checkpointer = self._components.checkpointer
+        if should_save and not (
+            checkpointer.awaits_snapshot and any(map(self._postpones_save, {*self.loaders.active}))
+        ):
+            checkpointer.save_if_due()
         self._state_restorer.serve_new_state_requests()
         if self.batches.is_leaving and not self.loaders.num_wrapped:
             self._membership.leave_run()
+
+    def _postpones_save(self, loader: int, *, is_training: bool | None = None) -> bool:
+        """True if a due checkpoint or stop must wait for the end of this evaluation, in which no snapshot is possible.
+        ``is_training``: the mode of a loop that is not open yet."""
+        if is_training is None:
+            is_training = self.loaders[loader].loop.in_training_mode
+        is_evaluation = not (is_training or self.barrier.is_training_loader(loader))
+        return is_evaluation and self._components.checkpointer.awaits_snapshot
 
     def leave_within_epoch(
         self, loader: int, has_stepped: bool, can_reread: bool, sums: tuple[PartingSum, ...] = ()
@@ -153,8 +164,8 @@ class EpochTracker:
         self.count_trained_peeks_as_epochs(loader)
         self._move_script_into_loop(loader, is_training=is_training)
         # Checkpoints and Ctrl-C are handled only in the main loader's loop, where the script's variables are saved.
-        is_second = is_training and record.is_second
-        if not is_second:
+        may_save = not ((is_training and record.is_second) or self._postpones_save(loader, is_training=is_training))
+        if may_save:
             self._termination.raise_if_interrupted()
         resumes = self._components.fast_forward.resume_checkpoint is not None
         joins = is_training and not self._components.fast_forward.has_joined
@@ -163,8 +174,8 @@ class EpochTracker:
             record.grad_version_at_replay_start = self._grad_version
             return False, 0, False
         self._return_untrained_leases(loader)
-        self.wait_at_pending_barriers(should_save=not is_second)
-        if not is_second:
+        self.wait_at_pending_barriers(should_save=may_save)
+        if may_save:
             self._termination.raise_if_interrupted()  # the run may have stopped in a step after the last loop
         if is_training and not joins:
             self._state_restorer.copy_state_again_if_provisional()
@@ -193,7 +204,7 @@ class EpochTracker:
         else:
             self._start_shard(loader, length, num_remaining_epochs, should_report=resumes or not joins)
         # Save only before a training loop, never between an epoch and its evaluation.
-        if is_training and not is_second:
+        if is_training and may_save:
             self._components.checkpointer.save_if_due()
         if record.position[1] == 0:
             # Restore the schedulers now. In a partly finished epoch, the loader restores them later, after it has
@@ -385,11 +396,12 @@ class EpochTracker:
             return
         if not record.is_second:
             self._undo_dummy_batch()
-            self._termination.raise_if_interrupted()
+            if not self._postpones_save(loader):
+                self._termination.raise_if_interrupted()
             self._learn_outcome_from_peers(loader)
         if self._finish_epoch(loader, grad_version):
             self._progress.send_metrics()
-            self._wait_at_barrier(loader)
+            self._wait_at_barrier(loader, should_save=not self._postpones_save(loader))
         elif self._progress.last_eval_start_batch == record.loop.batch_count_at_start and record.call_site:
             call_site, record.call_site = record.call_site, ""
             evaluation = ShardEvaluationRecord(

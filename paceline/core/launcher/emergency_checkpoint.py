@@ -63,6 +63,9 @@ def checkpoint_after_error(error: BaseException, runtime: LocalRuntime) -> None:
 
     codes = {frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)}
     is_in_step = Worker.step_optimizer.__code__ in codes
+    if runtime.components.checkpointer.awaits_snapshot and not is_in_step:
+        with suppress(RunAbortedError, ChannelClosedError):
+            runtime.components.checkpointer.save_if_due()
     # With local SGD (``local:H``), the shared parameters lack this worker's steps since the last averaging.
     is_complete = bool(runtime.dist_optimizers) and not runtime.job.pace.averages_parameters
     if (

@@ -144,6 +144,7 @@ class TrainingTermination:
         if next_action == ACTION_STOP:
             self._checkpointer.schedule_checkpoint(global_step, step_number, with_shared_state=is_lowest_rank)
             self._checkpointer.assign_backup_writer(global_step, step_number, contributors)
+            self._let_checkpoint_await_snapshot(contributors)
             self.end_training(messages.INTERRUPTED, _INTERRUPTED)
             self._is_interrupt_pending = True
             return
@@ -154,6 +155,7 @@ class TrainingTermination:
             with_shared_state=is_lowest_rank,
             is_requested=next_action == ACTION_SAVE,
         )
+        self._let_checkpoint_await_snapshot(contributors)
         reason = self._stop_rules.check_step_limit(
             RunSteps(progress.steps_at_last_average if self._pace.averages_parameters else global_step)
         )
@@ -173,6 +175,10 @@ class TrainingTermination:
             reason = self._check_loss_stop_rules_once(global_step, total, samples)
         if reason is not None:
             self.end_training(reason)
+
+    def _let_checkpoint_await_snapshot(self, contributors: Sequence[int]) -> None:
+        if self._progress.script_position.is_training and self._job.save_variables and self._checkpointer.is_due:
+            self._checkpointer.awaits_snapshot = len(contributors) >= self._run_state.desired_workers
 
     def local_step_stop_reason(self) -> str | None:
         """Returns the reason to end training now, or None."""
@@ -405,6 +411,7 @@ class TrainingTermination:
             self._final_batch_number = self._progress.num_batches_read
             # Checkpoint now: a checkpoint at the script's end would count the remaining empty epochs as trained.
             if status == _DONE:
+                self._checkpointer.awaits_snapshot = False
                 self.schedule_last_checkpoint(with_shared_state=True)
         self._end_status = status
         self._end_time_s = time.monotonic()
