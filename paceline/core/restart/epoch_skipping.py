@@ -2,23 +2,23 @@
 the run. It also keeps a replay from misleading early stopping, since all replayed evaluations see the latest weights.
 
 Normally a restarted script replays each finished epoch with one batch (``fast_forward.py``). The replay also redoes
-changes that no snapshot restores, such as freezing a layer in epoch 5. Once the script has the same structure as at its
+changes that no snapshot restores, such as freezing a layer in epoch 5. Once the script has the fingerprint of its
 snapshot, its epoch loop jumps to the snapshot's epoch. In case of doubt, all epochs are replayed;
 docs/design/variables.md lists the cases.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
+import zlib
 
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.interpreter.iterator_positions import iterator_position, set_iterator_position
 from paceline.core.interpreter.loop_counters import find_early_stopping_variables, find_exit_variables
 from paceline.core.interpreter.loop_positions import find_epoch_counters
 from paceline.core.restart import one_process_script
+from paceline.core.restart.restore_check import RestoreChecker
 from paceline.core.variables import value_nodes
-from paceline.core.variables.saved_variables import EpochStart, SavedVariables
-from paceline.core.variables.script_structure import structure_checksum
+from paceline.core.variables.saved_variables import EpochStart, SavedVariables, source_file_checksums
 from paceline.core.variables.variable_changes import VariablesView, VariableTracker
 from paceline.protocol.loop_calls import LoopCalls
 
@@ -27,13 +27,20 @@ _MIN_SKIPPED_EPOCHS = 8  # fewer epochs than this are quick enough to replay
 
 class EpochSkipper:
     def __init__(
-        self, loop_calls: LoopCalls, variables: VariableTracker, script_state: ScriptState, *, saves_time: bool
+        self,
+        loop_calls: LoopCalls,
+        variables: VariableTracker,
+        checker: RestoreChecker,
+        script_state: ScriptState,
+        *,
+        saves_time: bool,
     ) -> None:
         self._script_state = script_state
         self._has_remote_workers = saves_time
         self._may_stop_early = False
         self._loop_calls = loop_calls
         self._variable_tracker = variables
+        self._checker = checker
         self._call_counts: tuple[int, int] | None = None  # the result of ``count_finished_calls`` before this loop
         self._last_loader_and_epoch = -1, -1
 
@@ -57,10 +64,11 @@ class EpochSkipper:
 
     def describe_epoch_start(self, view: VariablesView) -> EpochStart | None:
         """Returns the data that a snapshot must store so that a restarted script can skip the earlier epochs."""
-        with suppress(Exception):  # the script's own objects may raise anything
-            if self._call_counts is not None and (self._saves_time or self._may_stop_early):
-                return EpochStart(structure_checksum(view), *self._call_counts)
-        return None
+        if self._call_counts is None or not (self._saves_time or self._may_stop_early):
+            return None
+        lines = [(name, scope.frame.f_lineno) for name, scope in view.scopes.items() if scope.frame is not None]
+        position = zlib.crc32(ascii((source_file_checksums(view.scopes.values()), lines)).encode())
+        return EpochStart(position, *self._call_counts)
 
     def prevent_early_stop(self) -> None:
         """Makes the script forget the evaluations of replayed epochs, which all see the latest weights, and so never
@@ -92,8 +100,8 @@ class EpochSkipper:
         current = self.describe_epoch_start(view) if counters else None
         if (
             current is None
-            or (current.structure_checksum, current.num_collectives)
-            != (start.structure_checksum, start.num_collectives)
+            or (current.position_checksum, current.num_collectives) != (start.position_checksum, start.num_collectives)
+            or not self._checker.has_fingerprint_of(saved)
             or not self._loop_calls.skip_finished_epochs(
                 loader, skipped.start, skipped.stop, start.reduce_history_bytes
             )

@@ -393,6 +393,7 @@ class ScriptRestart:
 
     def _after_restore(self) -> None:
         self.second_loaders.restore()
+        self._saver.checker.after_restore(self._snapshot)
         checker = self._runtime.script_state.setup_checker
         # Only a resumed run fails here. Changed data gets a separate warning, and a replacement worker only warns,
         # since the other workers have the right values.
@@ -516,6 +517,12 @@ class ScriptRestart:
         if self.states.catch_up is CatchUpState.FIRST_STEP:
             self._values_before_first_step = self._saver.variables.current_view().describe_live_variables(in_body=True)
         else:
+            self.flush_warnings()
+
+    def check_restored_state(self) -> None:
+        """Called before each real step. Raises ConfigError if the restart has lost a change of the script's objects."""
+        if self._saver.checker.is_check_due:
+            self._saver.checker.check(self._runtime, self._report)
             self.flush_warnings()
 
     def warn_of_outdated_variables(self) -> None:

@@ -115,6 +115,7 @@ class ScriptVariables(VariableHooks):
             self._epoch_skipper = EpochSkipper(
                 runtime.loop_calls,
                 self._saver.variables,
+                self._saver.checker,
                 runtime.script_state,
                 saves_time=runtime.job.engine != "local",
             )
@@ -166,6 +167,7 @@ class ScriptVariables(VariableHooks):
             return
         if not self._loops.has_trained:  # a restarted script redoes its setup, so only later changes need saving
             self._saver.variables.clear_initial_values()
+            self._saver.checker.clear_setup()
             self._saver.initial_rng_states = global_rng_states()
         self._loaders.set_outer_loop(loop)
         if self._epoch_skipper is not None and record.is_training:
@@ -251,6 +253,7 @@ class ScriptVariables(VariableHooks):
         self._loaderless_loop.before_gradient_use()
 
     def before_real_step(self) -> None:
+        self.restart.check_restored_state()
         if self._loaderless_loop.is_active:
             self._loaderless_loop.before_real_step()
 

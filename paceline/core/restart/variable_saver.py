@@ -13,6 +13,7 @@ from paceline.core.checkpoint.single_worker_state import SingleWorkerState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.loop_positions import loop_positions
 from paceline.core.restart.log_files import LogFileTracker
+from paceline.core.restart.restore_check import RestoreChecker
 from paceline.core.restart.stored_variables import VariableSnapshotCalls
 from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
 from paceline.core.variables.model_copies import (
@@ -57,6 +58,7 @@ class VariableSaver:
         self._max_snapshot_bytes = limit_bytes
         self._notify_user = notify_user
         self.variables = VariableTracker(self._new_value_capture)
+        self.checker = RestoreChecker(self.variables, notify_user)
         self.log_files = logs
         self.time_budget = SnapshotTimeBudget()
         self.training_start_s: float | None = None
@@ -96,6 +98,7 @@ class VariableSaver:
     def record_initial_values(self) -> None:
         try:
             self.variables.record_initial_values()
+            self.checker.record_setup()
         except Exception as error:  # noqa: BLE001  of the script's own objects
             self.warn_of_error(error)
 
@@ -147,6 +150,7 @@ class VariableSaver:
                 first_wrap=self.first_wrap,
                 changed_parameters=self._script_state.changed_parameters.take_snapshot(),
                 stepless_call_sites=sorted(self.stepless_call_sites),
+                fingerprint=self.checker.take_fingerprint(captured, loop),
             )
             snapshot = msgspec.msgpack.encode(self.add_loaders(saved, captured))
             self._model_copies.record_snapshot(captured)

@@ -148,7 +148,7 @@ def _holds_stateful_data(value: Any) -> bool:
     """True for a library's object that has only data, and objects with a ``state_dict``. Opacus's ``PrivacyEngine``
     holds its accountant in this way."""
     value_type: type = type(value)
-    if not _has_plain_dict(value_type) or defining_module_name(value_type).startswith("paceline."):
+    if not has_plain_dict(value_type) or defining_module_name(value_type).startswith("paceline."):
         return False
     attributes = list(vars(value).values())  # a thread of the library may add one
     others = [each for each in attributes if not issubclass(type(each), (*_DATA_CLASSES, Dataset))]
@@ -156,7 +156,7 @@ def _holds_stateful_data(value: Any) -> bool:
 
 
 @cache
-def _has_plain_dict(value_type: type) -> bool:
+def has_plain_dict(value_type: type) -> bool:
     """True if ``vars()`` of an instance runs none of its code. A lazy module or a proxy would load its target."""
     members = ChainMap(*(dict(vars(base)) for base in value_type.__mro__ if base is not object))
     return "__getattribute__" not in members and type(members.get("__dict__")) is GetSetDescriptorType

@@ -13,6 +13,7 @@ from functools import cache
 import msgspec
 
 from paceline.core.interpreter.stack_frames import VariableScope
+from paceline.core.variables.fingerprints import Fingerprint
 from paceline.core.variables.variable_changes import VariableChange
 from paceline.protocol.reading_patterns import FirstEpoch, ReadAhead, SecondLoaderPosition
 
@@ -23,7 +24,7 @@ _INITIAL_BUDGET_S = 0.25  # allowance at the start, so that the first snapshots 
 class EpochStart(msgspec.Struct, frozen=True, array_like=True):
     """What a restarted script needs in order to skip the epochs before a snapshot (``restart/epoch_skipping.py``)."""
 
-    structure_checksum: int
+    position_checksum: int  # of the script's code and current lines
     reduce_history_bytes: int  # size of the stored ``run.sum`` results when the snapshot's loop began
     num_collectives: int  # how many calls such as ``run.wrap`` and ``run.barrier`` the script had made by then
 
@@ -69,6 +70,7 @@ class SavedVariables(msgspec.Struct, frozen=True):
     # See ``checkpoint/changed_parameters.py``; None in snapshots of earlier versions.
     changed_parameters: tuple[int, dict[str, bytes]] | None = None
     kept_numbers: dict[str, bool | int | float | None] = {}  # see ``restart/kept_numbers.py``
+    fingerprint: Fingerprint | None = None  # None in snapshots of earlier versions
 
 
 class SnapshotTimeBudget:

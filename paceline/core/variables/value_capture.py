@@ -180,7 +180,7 @@ class ValueCapture:
     def _describe_trivial(self, value: Any, identity: int) -> ValueNode | None:
         """Fast path for a script's most common values: modules, and the parameters and empty dicts of its layers."""
         kind: type = type(value)
-        if _is_ignored_type(kind) or identity in self._ignored_ids:
+        if is_ignored_type(kind) or identity in self._ignored_ids:
             return ValueNode(value_nodes.IGNORED, qualified_type_name(kind), identity)
         if identity in self._model_tensor_index_by_id:
             return ValueNode(
@@ -397,7 +397,7 @@ def _is_container(kind: type) -> bool:
 
 
 @cache_until_user_code_changes
-def _is_ignored_type(kind: type) -> bool:
+def is_ignored_type(kind: type) -> bool:
     if is_user_module(defining_module_name(kind)):
         return issubclass(kind, ModuleType)
     if kind.__name__ in ("Namespace", "Subset", "ConcatDataset"):  # these library classes hold the script's own values

@@ -19,6 +19,7 @@ from paceline.core.data.sample_count import count_samples
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.optimizers import inner_optimizers, parameter_set
 from paceline.core.restart.epoch_hashes import params_fingerprint
+from paceline.core.restart.restore_check import refuse_other_state
 from paceline.core.restart.restore_report import RestoreReport
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -469,7 +470,8 @@ class DdpWorker(Worker):
         self._snapshot_timer.after_snapshot(number, time.thread_time() - start_s)
         step_s = self._snapshot_timer.mean_step_s(number)
         dropped_call = self.log.find_dropped_call(repeated_steps)
-        self._replay_warnings.after_snapshot(repeated_steps, step_s, self._snapshotter.unsaved_names, dropped_call)
+        names = self._snapshotter.unsaved_names or self._snapshotter.changed_names
+        self._replay_warnings.after_snapshot(repeated_steps, step_s, names, dropped_call)
 
     def _is_snapshot_due(self, number: int) -> bool:
         """True if step ``number`` should take a snapshot. One is due after an evaluation or a save, because a replay
@@ -539,6 +541,7 @@ class DdpWorker(Worker):
         differences = self._check_replayed_steps(count, steps[-1].checksums) if count else ReplayDifferences()
         if not self.log.has_steps_to_replay:
             self._data_check.after_replay(self._snapshotter.other_constants)
+            refuse_other_state(self.runtime, self._snapshotter.differing_names)
             # Only a checkpoint at ``sync`` has edits, and only if worker 0 has saved it itself, not through a proxy.
             is_resumed = self._lockstep.count_checkpoint_steps() is not None
             is_writer_local = self.rank > 0 or isinstance(self._lockstep, LockstepRuntime)

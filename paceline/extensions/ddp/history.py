@@ -14,6 +14,8 @@ from typing import TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from paceline.core.variables.fingerprints import Fingerprint
+
 _SIZE_STRUCT = struct.Struct("<Q")
 # The steps before the latest snapshot keep this many bytes of tensors, and as many of evaluations' outputs. The whole
 # history is written again with each snapshot.
@@ -58,6 +60,7 @@ class ScriptSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
     # The encoded state of the script, as ``split_state`` returns it; emptied once no replay needs it.
     state: bytes | list[bytes]
     gradients: bytes = b""  # ``p.grad``, for the script's reads after this step; emptied with the state
+    fingerprint: Fingerprint | None = None  # None in snapshots of earlier versions
 
     @property
     def joined_state(self) -> bytes:
@@ -67,7 +70,8 @@ class ScriptSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """This snapshot must be complete too, since a change that it cannot hold also cannot be undone."""
         pairs = zip(self.loop_counters, later.loop_counters, strict=False)
         are_complete = self.is_complete and later.is_complete
-        return are_complete and self.site == later.site and all(start <= end for start, end in pairs)
+        first, second = (each.fingerprint and each.fingerprint.hashes_by_name for each in (self, later))
+        return are_complete and (self.site, first) == (later.site, second) and all(start <= end for start, end in pairs)
 
 
 class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):

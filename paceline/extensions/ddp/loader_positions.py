@@ -27,6 +27,7 @@ from paceline.core.process import file_sharing
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs, set_rng_state
 from paceline.extensions.ddp.divided_samplers import SliceChange, SlicedBatches
+from paceline.extensions.ddp.sampler_lists import SamplerLists, SavedLists
 from paceline.protocol.data_changes import DataSummary
 
 _MAX_REREAD_S = 120.0
@@ -52,13 +53,15 @@ class LoaderPosition(msgspec.Struct, array_like=True):
     state: bytes = b""  # the encoded ``state_dict`` of a subclass's loader or iterator
     slice_changes: list[SliceChange] = []  # this and the next belong to ``SliceBalancer``
     next_balance_batch: int = 0
+    sampler_lists: SavedLists = {}  # as they were at ``iter(sampler)``
 
 
 class TrackedIndices:
     """Wraps a loader's index sampler, and records its state in ``position``. Starts at ``target`` if that is set."""
 
-    def __init__(self, loader: DataLoader[Any]) -> None:
+    def __init__(self, loader: DataLoader[Any], lists: SamplerLists) -> None:
         self._sampler = loader._index_sampler
+        self._lists = lists
         self._synchronize = partial(_synchronize, _sampler_chain(loader), loader.generator)
         self.position = LoaderPosition()
         self.target: LoaderPosition | None = None
@@ -76,6 +79,7 @@ class TrackedIndices:
         # Positions saved by earlier paceline versions have no checksum, and were recorded at the second call.
         if self.position.at_iter is None or (self.target is not None and not self.target.batch_checksum):
             self.position.at_iter = self._synchronize(None if self.target is None else self.target.at_iter)
+            self._lists.before_iteration({} if self.target is None else self.target.sampler_lists)
         sampler = self._sampler
         indices = sampler.iterate(self.position.slice_changes) if isinstance(sampler, SlicedBatches) else iter(sampler)
         return self._yield_indices(indices, self.position, self.target, self.num_skipped)
@@ -85,7 +89,10 @@ class TrackedIndices:
     ) -> Iterator[Any]:
         position.at_first_index = self._synchronize(None if target is None else target.at_first_index)
         self.recent_indices.clear()
-        for number, batch_indices in itertools.islice(enumerate(indices, 1), num_skipped, None):
+        first = [*itertools.islice(indices, 1)]
+        position.sampler_lists = self._lists.after_first_index()
+        numbered = enumerate(itertools.chain(first, indices), 1)
+        for number, batch_indices in itertools.islice(numbered, num_skipped, None):
             self.recent_indices.append((number, batch_indices))
             yield batch_indices
 
@@ -148,7 +155,11 @@ class TrackedBatches:
         loader = self.loader
         name = "batch_sampler" if self.loader._auto_collation else "sampler"
         indices = getattr(loader._iterator, "_index_sampler", None)  # persistent workers keep their iterator
-        indices = indices if isinstance(indices, TrackedIndices) else TrackedIndices(loader)
+        indices = (
+            indices
+            if isinstance(indices, TrackedIndices)
+            else TrackedIndices(loader, self._tracker.sampler_lists(loader))
+        )
         indices.target = target
         indices.num_skipped = num_skipped
         self._indices = indices
@@ -253,6 +264,7 @@ class LoaderTracker:
         self._id_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], tuple[int, int]]()
         self._all_loaders = weakref.WeakSet[DataLoader[Any]]()
         self._summary_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], DataSummary]()
+        self._lists_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], SamplerLists]()
         self._latest_id = (0, 0)
         self._batches_by_id = weakref.WeakValueDictionary[tuple[int, int], TrackedBatches]()
         self._epoch_batches: Callable[[], TrackedBatches | None] = lambda: None
@@ -294,6 +306,29 @@ class LoaderTracker:
     def latest_batches(self) -> TrackedBatches | None:
         """The iteration over ``latest_loader``, while the script holds it."""
         return self._latest_batches()
+
+    def sampler_lists(self, loader: DataLoader[Any]) -> SamplerLists:
+        if loader not in self._lists_by_loader:
+            self._lists_by_loader[loader] = SamplerLists()
+        lists = self._lists_by_loader[loader]
+        lists.samplers = [each for each in _sampler_chain(loader) if each is not loader.dataset]
+        lists.dataset = loader.dataset
+        return lists
+
+    def restores_attribute(self, owner: Any, name: str) -> bool:
+        """True if a loader's position holds this attribute of a sampler or a data set, or if each epoch sets it."""
+        if name.lstrip("_") == "epoch":
+            return True
+        if isinstance(owner, DataLoader) and owner not in self._id_by_loader:
+            return name.endswith("sampler")  # the order of an evaluation does not matter
+        value = vars(owner).get(name)
+        return any(
+            type(value) is int
+            or issubclass(type(value), RNG_TYPES)
+            or (batches.loader in self._lists_by_loader and self._lists_by_loader[batches.loader].holds(owner, name))
+            for batches in self.open_iterations().values()
+            if any(owner is each for each in _sampler_chain(batches.loader))
+        )
 
     def evaluation_loaders(self) -> list[DataLoader[Any]]:
         """Returns the loaders that have never yielded a batch while autograd was enabled."""

@@ -24,6 +24,7 @@ from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
 from paceline.core.schedules.schedulers import HasOptimizer, find_schedulers
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables import value_nodes
+from paceline.core.variables.fingerprints import Fingerprint, Fingerprinter
 from paceline.core.variables.model_copies import ModelCopyTracker, snapshot_limit_bytes
 from paceline.core.variables.moved_devices import (
     accelerator_names,
@@ -103,6 +104,10 @@ class ScriptSnapshotter:
         self._unsaved_notices = UnsavedVariableNotices(show_notice)
         self._position = ScriptPosition()  # set only inside ``_at_current_position``
         self._variables = VariableTracker(self._new_capture, self._scopes)
+        self._fingerprinter = Fingerprinter(loaders.restores_attribute)
+        self._fingerprint = Fingerprint({})  # of the latest snapshot
+        self.changed_names = list[str]()  # the objects that have last made two snapshots' fingerprints differ
+        self.differing_names = list[str]()  # after a restore: the objects that differ from the snapshot's fingerprint
         self.began_before_0_7 = False
         self.is_trusted = True  # False once a skip has failed: snapshots then lack something
         self.unsaved_names: list[str] = []  # names of the values that the latest snapshot could not save
@@ -147,6 +152,8 @@ class ScriptSnapshotter:
         self._position = self._find_position()
         try:
             self._variables.record_initial_values()
+            if not self._fingerprinter.has_setup:
+                self._fingerprinter.record_setup(self._variables.current_view())
             return action()
         finally:
             self._position = ScriptPosition()
@@ -196,12 +203,15 @@ class ScriptSnapshotter:
             batch_parts,
             self._variables.initial_checksums,
         )
+        previous, self._fingerprint = self._fingerprint, self._fingerprinter.take(view)
+        self.changed_names = previous.find_changes(self._fingerprint) or self.changed_names
         return ScriptSnapshot(
             self._site(step_kind),
             position.loop_counters,
             not self.unsaved_names,
             num_calls,
             split_state(msgspec.msgpack.encode(saved)),
+            fingerprint=self._fingerprint,
         )
 
     def _select_watched_values(self, view: VariablesView) -> None:
@@ -256,6 +266,9 @@ class ScriptSnapshotter:
                 reason = "the replay took another path, and this position cannot be set"
                 report.add_unrestored(self._find_hidden_state(view), reason, suggests_keep=False)
             self._restore_variables(saved, report)
+            if snapshot.fingerprint is not None:
+                self._fingerprint = self._fingerprinter.take(self._variables.current_view())
+                self.differing_names = snapshot.fingerprint.find_differences(self._fingerprint)
 
         self._at_current_position(restore)
 

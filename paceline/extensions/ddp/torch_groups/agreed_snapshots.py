@@ -29,8 +29,8 @@ class _RankPosition(msgspec.Struct, frozen=True):
 
 
 class AgreedSnapshotter(ScriptSnapshotter):
-    """Gives each snapshot the sites, counters and completeness of all ranks. A history decides by these alone what its
-    replay skips, so the ranks' collectives stay matched."""
+    """Gives each snapshot the sites, fingerprints, counters and completeness of all ranks. A history decides by these
+    alone what its replay skips, so the ranks' collectives stay matched."""
 
     def __init__(
         self, barrier: StoreBarrier, loaders: LoaderTracker, max_bytes: int, show_notice: Callable[[str, str], None]
@@ -59,7 +59,9 @@ class AgreedSnapshotter(ScriptSnapshotter):
             pack(read_shards(self.optimizers), {}, "optimizer")
         except ConfigError as error:
             self.unsaved_names.append(f"an optimizer's tensors or state ({error.__cause__ or error.what})")
-        own = _RankPosition(snapshot.site, snapshot.loop_counters, format_names(self.unsaved_names))
+        assert snapshot.fingerprint is not None
+        site = zlib.crc32(ascii((snapshot.site, sorted(snapshot.fingerprint.hashes_by_name.items()))).encode())
+        own = _RankPosition(site, snapshot.loop_counters, format_names(self.unsaved_names))
         texts = self._barrier.all_gather(msgspec.json.encode(own).decode())
         ranks = [msgspec.json.decode(text, type=_RankPosition) for text in texts]
         self.unsaved_names = [each.unsaved_names for each in ranks if each.unsaved_names]

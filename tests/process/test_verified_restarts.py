@@ -1,0 +1,92 @@
+"""A resume redoes the changes that no snapshot holds, or is refused."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support.processes.runner import CommandResult, Runner
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+# It counts the steps that this process has computed.
+SCRIPT = """
+import json, os, random, sys
+import numpy, torch
+from torch.utils.data import DataLoader, Sampler, Subset, TensorDataset
+
+class ShufflesInPlace(Sampler):
+    def __init__(self):
+        self.order, self.rng = numpy.arange(8), random.Random(0)
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        self.rng.shuffle(self.order)
+        return iter(self.order.tolist())
+
+torch.manual_seed(0)
+data = Subset(TensorDataset(torch.randn(16, 2), torch.randn(16, 1)), list(range(8)))
+loader = DataLoader(data, batch_size=2, sampler=ShufflesInPlace())
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+{setup}
+for epoch in range(12):
+    for index, (inputs, targets) in enumerate(loader):
+        {change}
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(inputs), targets).backward()
+        optimizer.step()
+        os.environ["COUNT"] = str(int(os.environ.get("COUNT", 0)) + 1)
+json.dump([model.weight.tolist(), int(os.environ["COUNT"])], open("result.json", "w"))
+"""
+WRAP = "import paceline\nmodel, optimizer, loader = paceline.init().wrap(model, optimizer, loader)"
+CHANGES = """if (epoch, index) == (2, 0):
+            data.indices = list(range(8, 16))
+        if (epoch, index) == (3, 0):
+            model.weight.register_hook(lambda gradient: gradient / 2)"""
+
+
+def stop_and_resume(runner: Runner, setup: str, change: str, **variables: str) -> CommandResult:
+    runner.write("train.py", SCRIPT.format(setup=setup, change=change))
+    stopped = runner.paceline("run", "--workers", "1", "--steps", "42", "--checkpoint-every", "6", "train.py")
+    assert stopped.code == 0, stopped.err
+    return runner.python("-m", "paceline", "resume", "--steps", "99", **variables)
+
+
+def read_result(runner: Runner) -> list[object]:
+    return json.loads((runner.cwd / "result.json").read_text())
+
+
+def test_resume_replays_changes_of_data_set_and_hooks_and_skips_the_rest(runner: Runner) -> None:
+    resumed = stop_and_resume(runner, "", CHANGES)
+    assert (resumed.code, "warning" in resumed.out + resumed.err) == (0, False), resumed.err
+    weights, num_steps = read_result(runner)
+    assert runner.python("train.py").code == 0
+    assert weights == read_result(runner)[0]
+    assert num_steps <= 48 - (42 - 18 - 1)
+
+
+@pytest.mark.long
+def test_change_that_replay_cannot_repeat_is_refused(runner: Runner) -> None:
+    change = 'if epoch == 2 and "RESUMED" not in os.environ: data.indices = list(range(8, 16))'
+    refused = stop_and_resume(runner, "", change, RESUMED="1")
+    assert (refused.code, "another state of `data.indices`" in refused.err) == (3, True), refused.err
+
+
+@pytest.mark.long
+def test_wrapped_script_repeats_changes_at_start_of_epoch(runner: Runner) -> None:
+    resumed = stop_and_resume(runner, WRAP, CHANGES)
+    assert (resumed.code, "warning" in resumed.out + resumed.err) == (0, False), resumed.err
+    weights, _ = read_result(runner)
+    assert runner.paceline("run", "--workers", "1", "train.py").code == 0
+    assert weights == read_result(runner)[0]
+
+
+def test_wrapped_script_that_lost_a_hook_is_refused_until_changes_are_allowed(runner: Runner) -> None:
+    refused = stop_and_resume(runner, WRAP, CHANGES.replace("(3, 0)", "(3, 2)"))
+    for ended in (refused, runner.paceline("resume", "--steps", "99")):
+        assert (ended.code, "another state of the hooks of model" in ended.err) == (3, True), ended.err
+    assert runner.paceline("resume", "--steps", "99", "--allow-changes").code == 0

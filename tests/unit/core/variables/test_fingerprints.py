@@ -1,0 +1,92 @@
+"""A fingerprint shows each change that no snapshot stores, and is the same in every process."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from paceline.core.interpreter.stack_frames import VariableScope
+from paceline.core.variables.fingerprints import Fingerprint, Fingerprinter
+from paceline.core.variables.value_capture import ValueCapture
+from paceline.core.variables.variable_changes import VariablesView
+
+# Its classes belong to a library, since their module is installed.
+SETUP = """
+import functools, random, tempfile, torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Subset, WeightedRandomSampler
+
+def library_class(name, *bases, **members):
+    return type(name, bases, {"__module__": "torch", **members})
+
+def instance(kind, **attributes):
+    vars(value := kind()).update(attributes)
+    return value
+
+Images, Flip = library_class("Images", Dataset), library_class("Flip", __call__=lambda self, image: image)
+images = instance(Images, transform=instance(Flip, p=0.5), root=tempfile.mktemp(), cache={}, rng=random.Random())
+data = Subset(images, list(range(50_000)))
+loader = DataLoader(data, sampler=WeightedRandomSampler([1.0, 1.0], 2))
+model, average = nn.Sequential(nn.Linear(1, 1)), nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+criterion, step, shadow = functools.partial(nn.functional.huber_loss, delta=1.0), 0, average.state_dict()
+"""
+
+
+def fingerprint_after(code: str) -> Fingerprint:
+    variables = {"__name__": __name__}
+    exec(SETUP, variables)
+
+    def view() -> VariablesView:
+        capture = ValueCapture([*variables["model"].parameters()], set())
+        return VariablesView({"script": VariableScope(variables)}, capture)
+
+    fingerprinter = Fingerprinter(lambda owner, name: False)
+    fingerprinter.record_setup(view())
+    exec(code, variables)
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(fingerprinter.take(view())), type=Fingerprint)
+
+
+@pytest.mark.parametrize(
+    ("code", "name", "ends_restart"),
+    [
+        ("data.indices[31_234] = 0", "data.indices", True),
+        ("images.transform = instance(Flip, p=0.9)", "images.transform", True),
+        ("loader.sampler.weights[0] = 2", "loader.sampler.weights", True),
+        ("model[0].register_forward_hook(lambda *_: None)", "the hooks of model", True),
+        ("model[0].bias.register_hook(torch.neg)", "the hooks of model", True),
+        ("optimizer.register_step_pre_hook(print)", "the hooks of optimizer", True),
+        ("model[0].bias.requires_grad_(False)", "model.bias", False),
+        ("criterion = functools.partial(nn.functional.huber_loss, delta=2.0)", "criterion", False),
+        ("images.root = 'hard'", "images.root", False),
+    ],
+)
+def test_unsaved_change_is_named_alike_in_every_process(code: str, name: str, ends_restart: bool) -> None:
+    changed, unchanged = fingerprint_after(code), fingerprint_after("")
+    assert changed.find_changes(unchanged) == [name]
+    assert changed.find_differences(unchanged) == [name] * ends_restart
+    assert changed == fingerprint_after(code)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "step += 1; average.weight.data += 1; model[0].weight.data += 1",
+        "images.cache[0] = 1",
+        "images.transform = instance(Flip, p=0.5)",
+        "model.register_forward_hook(print).remove()",
+        "data.indices = list(range(50_000))",
+    ],
+)
+def test_saved_values_caches_and_equal_objects_leave_fingerprint_empty(code: str) -> None:
+    assert fingerprint_after(code).hashes_by_name == {}
+
+
+def test_generator_in_data_set_prevents_skip_but_ends_no_restart() -> None:
+    first, second = (fingerprint_after("images.rng.random()") for _ in range(2))
+    assert (first.find_changes(second), first.find_differences(second)) == (["images.rng"], [])
+
+
+def test_copy_in_place_of_shared_memory_ends_restart() -> None:
+    copied = fingerprint_after("shadow = {name: tensor.clone() for name, tensor in shadow.items()}")
+    assert fingerprint_after("").find_differences(copied) == ["the tensors that share memory with average"]
