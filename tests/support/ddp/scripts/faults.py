@@ -27,7 +27,8 @@ def point(place, step):
 def point_in_backward(parameter, step):
     """Puts the place "backward" where the next backward pass reaches ``parameter``."""
     if _due_faults("backward", step):
-        parameter.register_hook(lambda _: point("backward", step))
+        # The hook removes itself, since a restart would not register it again.
+        handle = parameter.register_hook(lambda _: handle.remove() or point("backward", step))
 
 
 def watch_backward():
