@@ -46,7 +46,8 @@ KEYS: dict[Any, str] = {
     DataSummary: "samples columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start first_epoch initial_checksums second_loaders read_ahead step "
-    "stepless_call_sites first_wrap cached_loaders model_devices changed_parameters kept_numbers",
+    "stepless_call_sites first_wrap cached_loaders model_devices changed_parameters kept_numbers timers dated_names "
+    "fingerprint",
     PartPosition: "first_step last_step",
     EmbeddingManifest: "tables servers size_bytes files",
     Manifest: "format step time files",

@@ -47,6 +47,7 @@ class PeerVariables:
         changes = [change for change in saved.changes if change.path[:2] not in epoch_paths]
         changes = [change for change in changes if not value_nodes.contains_kind(change.value, value_nodes.RNG)]
         self._restore_report.add_failures(self._variable_tracker.apply_changes(changes, reset_other_changes=False))
+        self._variable_tracker.timers.restore(saved.timers, was_stopped=False)
         restore_loop_positions(scopes, positions, is_within_epoch=False)
         return f"{format_names(changed_variable_names(changes))} from worker {peer}" if changes else ""
 

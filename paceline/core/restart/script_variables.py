@@ -99,6 +99,7 @@ class ScriptVariables(VariableHooks):
             runtime.job.save_variables << 20,
             runtime.show_notice,
         )
+        self._saver.dated_names = files.dated_names
         self.time_budget = self._saver.time_budget
         self._epoch_start_budget = SnapshotTimeBudget()
         self._thread_id = threading.get_ident()
@@ -223,6 +224,8 @@ class ScriptVariables(VariableHooks):
             loop.is_waiting_for_batch = False
 
     def before_step(self) -> None:
+        if self._saver.dated_names is not None:
+            self._saver.dated_names.stop()
         self._loaderless_loop.before_step()
         if self._loaderless_loop.is_active:
             return

@@ -159,6 +159,7 @@ class VariableRestorer:
             keeps_graphs=is_within_step,
         )
         self._restore_report.add_failures({path: why for path, why in failures.items() if why != OTHER_GRAPH_REASON})
+        variables.timers.restore(self._snapshot.timers, was_stopped=self.is_resumed)
         if OTHER_GRAPH_REASON in failures.values():
             self._report_repeated_step()
         if self.initial_rng_states:

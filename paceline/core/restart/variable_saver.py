@@ -12,6 +12,7 @@ from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.checkpoint.single_worker_state import SingleWorkerState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.loop_positions import loop_positions
+from paceline.core.restart.dated_names import DatedNames
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.restore_check import RestoreChecker
 from paceline.core.restart.stored_variables import VariableSnapshotCalls
@@ -63,6 +64,7 @@ class VariableSaver:
         self.time_budget = SnapshotTimeBudget()
         self.training_start_s: float | None = None
         self.first_wrap = 0.0, 0
+        self.dated_names: DatedNames | None = None
         self.initial_rng_states: list[bytes] = []  # states of the global RNGs before training
         self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could provide ``kept_state``
@@ -148,6 +150,8 @@ class VariableSaver:
                 step=self.step,
                 model_devices=accelerator_names(captured.value_capture.model_tensors),
                 first_wrap=self.first_wrap,
+                timers=self.variables.timers.save(),
+                dated_names=self.dated_names and self.dated_names.stop(),
                 changed_parameters=self._script_state.changed_parameters.take_snapshot(),
                 stepless_call_sites=sorted(self.stepless_call_sites),
                 fingerprint=self.checker.take_fingerprint(captured, loop),

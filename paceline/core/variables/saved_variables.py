@@ -14,6 +14,7 @@ import msgspec
 
 from paceline.core.interpreter.stack_frames import VariableScope
 from paceline.core.variables.fingerprints import Fingerprint
+from paceline.core.variables.timers import SavedTimer
 from paceline.core.variables.variable_changes import VariableChange
 from paceline.protocol.reading_patterns import FirstEpoch, ReadAhead, SecondLoaderPosition
 
@@ -70,6 +71,8 @@ class SavedVariables(msgspec.Struct, frozen=True):
     # See ``checkpoint/changed_parameters.py``; None in snapshots of earlier versions.
     changed_parameters: tuple[int, dict[str, bytes]] | None = None
     kept_numbers: dict[str, bool | int | float | None] = {}  # see ``restart/kept_numbers.py``
+    timers: dict[int, SavedTimer] = {}
+    dated_names: dict[str, str | int | float] | None = None  # see ``restart/dated_names.py``
     fingerprint: Fingerprint | None = None  # None in snapshots of earlier versions
 
 
