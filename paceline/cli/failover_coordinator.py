@@ -19,16 +19,21 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
+from paceline.core.process.machine_directories import find_writable_cache
 from paceline.core.process.process_config import encode_job
-from paceline.errors import HostError
+from paceline.errors import HostError, format_names, format_warning
 from paceline.events import Record, Summary
-from paceline.starters.agent.agent_config import FailoverConfig
+from paceline.hosts.files.local_copies import LocalCopies
+from paceline.protocol.hosts.member_table import FIRST_HOST
+from paceline.starters.agent.agent_config import AgentConfig, FailoverConfig
 from paceline.starters.agent.agent_coordinator import AgentCoordinator
 from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
 from paceline.starters.agent.cluster_monitor import ClusterMonitor
 from paceline.starters.agent.standby_worker import collect_standby_checkpoint
 from paceline.starters.coordinator_address import reserve_proxy_ports
+from paceline.starters.copies.standby_files import install_saved_files, list_missing_weights
 from paceline.starters.run_supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
+from paceline.system.paths import join_path, realpath, relpath
 from paceline.system.prctl import die_with_parent, set_process_name
 
 
@@ -67,11 +72,31 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
         workers = count_with_plural_noun(num_workers, "worker")
         coordination = AgentCoordinator(config, cluster, reserve_proxy_ports(config.listen_host, job))
         notice = f"{takeover.lost_host_name} is lost; {config.member.name} continues {resume_text} with {workers}"
-        return coordination.run(
-            resume, watch, f"{notice}: {why}" if why and job.pace.is_synchronous else notice, "takeover"
-        )
+        if why and job.pace.is_synchronous:
+            notice += f": {why}"
+        lines = [] if resume is None else _install_saved_files(config, is_after_last_step=why is None)
+        return coordination.run(resume, watch, "\n".join([notice, *lines]), "takeover")
 
     # Use no experiment tracker, since this machine may not be logged in to the tracking service.
     initial_job = replace(requested_job, workers=num_workers, max_workers=requested_job.worker_limit, track=None)
     program = Script(Path(config.machine.script), config.machine.args)
     sys.exit(train_and_report(initial_job, program, OutputFlags(), with_store_copy(engine)))
+
+
+def _install_saved_files(config: AgentConfig, *, is_after_last_step: bool) -> list[str]:
+    """Returns lines for the user."""
+    roots = {"work": Path.cwd(), "run": config.run_directory}
+    try:
+        files = install_saved_files(config.agent_directory, roots)
+    except OSError as error:
+        return [format_warning("not all files that the script has saved are in place", why=str(error))]
+    copies = LocalCopies(join_path(find_writable_cache(), config.project.copy_name), 0)
+    for path in files.placed if config.member.id != FIRST_HOST else ():
+        copies.mark_written(realpath(path), is_only_copy=True)
+    lines = []
+    if files.replaced:
+        lines.append(f"{config.member.name} keeps its own older files: {format_names(map(relpath, files.replaced))}")
+    if missing := list_missing_weights(roots, is_after_last_step=is_after_last_step):
+        what = f"the last version of {format_names(map(relpath, missing))} is only on the lost machine"
+        lines.append(format_warning(what, why="it was saved just before the loss, or is withheld from other machines"))
+    return lines

@@ -14,6 +14,8 @@ from contextlib import suppress
 from paceline.system.paths import abspath, default_temp_directory, getcwd, join_path, realpath
 from paceline.system.users import is_private_directory, user_id
 
+_COPY_ROOT_PATTERN = re.compile(r".*/(paceline|\.paceline-\d+)/[^/]*@[^/]*/files(?=/)")  # stands for another "/"
+
 
 def find_roots() -> dict[str, str]:
     """Returns the ``roots`` of a ``FilePlan``. The caches are where huggingface_hub 2.9, datasets 5.2 and torch 2.13
@@ -32,6 +34,19 @@ def find_roots() -> dict[str, str]:
         ),  # ``gettempdir`` would fix its answer for the script
         "copy": copy[0] if copy else "/",
     }
+
+
+def as_on_first_machine(path: str) -> str:
+    """Returns the first machine's path for one in any machine's copy of its files. Other paths stay as they are."""
+    return _COPY_ROOT_PATTERN.sub("", path, count=1)
+
+
+def as_on_this_machine(path: str) -> str:
+    """Returns where this process finds a file of the project, given its absolute path on any machine of the run."""
+    work = getcwd()
+    first_work = as_on_first_machine(work) + "/"
+    first_path = as_on_first_machine(path)
+    return work + first_path[len(first_work) - 1 :] if f"{first_path}/".startswith(first_work) else path
 
 
 def find_token_files() -> tuple[str, str]:

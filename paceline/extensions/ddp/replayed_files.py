@@ -15,6 +15,7 @@ import msgspec
 
 from paceline.core.patches import patch_list
 from paceline.core.process.directory_entries import DirectoryEntries
+from paceline.core.process.machine_directories import as_on_this_machine
 from paceline.core.process.user_traceback import is_called_by_script, is_user_file
 from paceline.core.restart.created_directories import is_cache_path
 from paceline.core.restart.log_files import regular_file_size
@@ -38,6 +39,15 @@ class FileLookups(msgspec.Struct, array_like=True):
     count_by_path: dict[str, int] = {}
     made_directories: set[str] = set()  # the arguments of ``os.mkdir``, relative to the working directory
 
+    def on_this_machine(self) -> FileLookups:
+        """Returns the lookups with this machine's paths: the rank may have moved here, as in a failover."""
+        return FileLookups(
+            set(map(as_on_this_machine, self.missing_paths)),
+            {as_on_this_machine(path): names for path, names in self.names_by_directory.items()},
+            {as_on_this_machine(path): count for path, count in self.count_by_path.items()},
+            self.made_directories,
+        )
+
     def was_missing(self, path: str) -> bool:
         directory, name = os.path.split(path)
         if path in self.missing_paths or name not in self.names_by_directory.get(directory, (name,)):
@@ -57,7 +67,7 @@ class NewFileHider:
 
     def __init__(self, first_lookups: FileLookups | None, start_s: float, run_directories: Set[str]) -> None:
         self._run_directories = run_directories
-        self._first_lookups = first_lookups
+        self._first_lookups = first_lookups and first_lookups.on_this_machine()
         self.lookups = FileLookups()
         self._start_s = start_s
         self._is_active = True

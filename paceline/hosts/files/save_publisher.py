@@ -21,6 +21,7 @@ from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts.file_plan import (
     CACHE_ROOTS,
+    WEIGHT_SUFFIXES,
     PathRole,
     is_hidden_below,
     is_within,
@@ -63,6 +64,7 @@ class SavePublisher:
         self._ctime_ns_by_watched_path = dict.fromkeys(watched, 0)
         self._has_changed_inputs = False
         self._server_thread: threading.Thread | None = None
+        self.has_stepped = False
 
     def record_write(self, path: str, *, is_append: bool = False) -> None:
         """Notes a file that is opened for writing, or a file or directory that is moved to ``path``."""
@@ -170,7 +172,9 @@ class SavePublisher:
                 if not is_changed or (path in changes and not is_overwritten):
                     continue
                 if path == top or (self._is_script_path(path) and not self._is_copy(path)):
-                    changes[path] = SavedFile(mtime_ns, realpath(path), is_overwritten)
+                    # A restarted worker also saves models before its first step, while it replays an evaluation.
+                    is_from_setup = not (self.has_stepped or path.endswith(WEIGHT_SUFFIXES))
+                    changes[path] = SavedFile(mtime_ns, realpath(path), is_overwritten, is_from_setup=is_from_setup)
         return changes
 
     def _is_copy(self, path: str) -> bool:

@@ -20,17 +20,17 @@ from paceline.hosts.files.file_listing import decide_copy_time, is_withheld
 from paceline.hosts.files.file_requests import FileConnection, FileFrame, FileSourceDescription, decode_json
 from paceline.hosts.files.local_copies import LocalCopies
 from paceline.hosts.files.result_collector import ResultCollector
+from paceline.hosts.files.saved_file_log import SAVED_FILES_LOG, decode_log_line
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.job_key import JobKey
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected
 from paceline.network.listener import Listener
 from paceline.protocol.hosts.file_plan import CopyTime, is_within
 from paceline.protocol.hosts.link_session import InvalidMessageError
-from paceline.protocol.hosts.saved_files import SavedFile, SavedFileList, Writer
+from paceline.protocol.hosts.saved_files import SavedFileList
 from paceline.system.file_clock import read_file_clock_ns
 from paceline.system.paths import abspath, relpath
 
-SAVED_FILES_LOG = "logs/saved-files.log"  # among the logs, so that the standby has it too
 _CLOSE_TIMEOUT_S = 0.1
 _RUN_START_TIMEOUT_S = 60.0
 
@@ -76,7 +76,7 @@ class ScriptFileServer:
         with self._lock, suppress(OSError), self._log_path.open("rb") as log:
             for line in log:
                 with suppress(InvalidMessageError):  # a line that a kill has cut off
-                    self._add_publication(_rename_paths(_decode_log_line(line), abspath), is_from_log=True)
+                    self._add_publication(_rename_paths(decode_log_line(line), abspath), is_from_log=True)
                     self._description = replace(self._description, is_resumed=True)
         self._has_run_started.set()
 
@@ -118,9 +118,13 @@ class ScriptFileServer:
         except (LinkEndedError, InvalidMessageError) as error:
             connection.link.abort(str(error))
 
+    def _may_travel(self, path: str) -> bool:
+        plan = self._description.plan
+        return plan.serves_saved_file(path) and not is_withheld(plan, path)
+
     def _serves_saved_file(self, path: str) -> bool:
         plan = self._description.plan
-        if not (path in self._saved_files and plan.serves_saved_file(path)) or is_withheld(plan, path):
+        if not (path in self._saved_files and self._may_travel(path)):
             return False
         return self.results.has_result(path) or decide_copy_time(plan, path) is not CopyTime.NEVER
 
@@ -162,18 +166,15 @@ class ScriptFileServer:
             has_changed = self.results.add(publication, is_from_log=is_from_log)
             self._saved_files.add({path: self.results.find_current_mtime_ns(path) for path in publication.files})
             if has_changed and self._log_path and not is_from_log:
-                line = _rename_paths(publication, lambda path: relpath(path, work) if is_within(path, work) else path)
+                files = {
+                    path: replace(file, may_travel=self._may_travel(path)) for path, file in publication.files.items()
+                }
+                line = _rename_paths(
+                    replace(publication, files=files),
+                    lambda path: relpath(path, work) if is_within(path, work) else path,
+                )
                 with suppress(OSError), self._log_path.open("ab") as log:
                     log.write(requests.encode_json(line) + b"\n")
-
-
-def _decode_log_line(line: bytes) -> requests.PublishSavedFiles:
-    """Version 0.7.0 wrote only the paths and times of worker 0's files. Raises InvalidMessageError."""
-    with suppress(InvalidMessageError):
-        mtime_ns_by_path = decode_json(line, dict[str, int])
-        return requests.PublishSavedFiles(Writer(), {path: SavedFile(ns) for path, ns in mtime_ns_by_path.items()})
-    publication: requests.PublishSavedFiles = decode_json(line, requests.PublishSavedFiles)
-    return publication
 
 
 def _rename_paths(publication: requests.PublishSavedFiles, rename: Callable[[str], str]) -> requests.PublishSavedFiles:

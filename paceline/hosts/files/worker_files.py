@@ -40,7 +40,6 @@ class WorkerFiles(file_sharing.FileSharing):
         self.client = client
         self.has_remote_inputs = client.source.plan.has_shared_data and not client.is_on_source
         self._get_rank = get_rank
-        self._has_stepped = False
         self._pid = os.getpid()
         self._thread_state = threading.local()
         self._copies = LocalCopies(f"{find_writable_cache()}/{client.source.copy_name}", run_start_ns)
@@ -177,9 +176,9 @@ class WorkerFiles(file_sharing.FileSharing):
             self.publisher.record_subprocess()
 
     def before_step(self) -> None:
-        self._has_stepped = True
         self.resolver.has_synchronized = True
         self.publish()
+        self.publisher.has_stepped = True
 
     @contextmanager
     def around_collective(self) -> Iterator[None]:
@@ -191,7 +190,7 @@ class WorkerFiles(file_sharing.FileSharing):
         self.client.invalidate()
         self.resolver.record_collective()
         # During training, a round trip after each collective call would be too slow.
-        if self.client.has_news or not self._has_stepped:
+        if self.client.has_news or not self.publisher.has_stepped:
             self.client.has_news = False
             self.call_locked(self.resolver.update_native_copies, None)
 

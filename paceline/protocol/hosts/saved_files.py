@@ -22,6 +22,8 @@ class SavedFile(msgspec.Struct, frozen=True, array_like=True):
     location: str = ""  # its real path on the writer's machine
     is_overwritten: bool = True  # False if the writer has appended to the file, or has only noticed a change
     is_collected: bool = False  # True once the coordinator's machine has the final content
+    is_from_setup: bool = False  # True if it was written before the first step, so that a restart writes it again
+    may_travel: bool = False  # set by the coordinator, unless the file is withheld from other machines
 
 
 class SavedFileList:

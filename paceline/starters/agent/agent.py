@@ -57,6 +57,7 @@ from paceline.starters.agent.local_workers import FAILOVER_MODULE, LocalWorkers
 from paceline.starters.agent.replica_follower import ReplicaFollower, ReplicaSource
 from paceline.starters.agent.session_files import record_takeover
 from paceline.starters.agent.worker_notices import HostLost, ShutdownStarted
+from paceline.starters.copies.standby_files import standby_files_directory
 from paceline.system.signals import HANGUP_SIGNALS
 from paceline.system.terminal_io import is_broken_pipe
 
@@ -275,6 +276,7 @@ class Agent:
             config.delete_saved_copy()
         if is_run_done(config):
             shutil.rmtree(config.run_directory / variable_files.VARIABLES_DIRECTORY, ignore_errors=True)
+            shutil.rmtree(standby_files_directory(config.agent_directory), ignore_errors=True)
             if not decode_job(config.encoded_job).keeps_checkpoints:
                 CheckpointStore(config.run_directory).delete_all_unless_protected()
         self._links.stop_listening()

@@ -15,6 +15,7 @@ from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.agent.agent_links import REPLICATION_LINK_ROLE, AgentLinks
 from paceline.starters.copies.replica_writer import ReplicaWriter
 from paceline.starters.copies.run_replication import ReplicaReceiver
+from paceline.starters.copies.standby_files import STAGING_DIRECTORY
 
 _POLL_INTERVAL_S = 0.2
 
@@ -31,7 +32,7 @@ class ReplicaFollower(threading.Thread):
     def __init__(self, config: AgentConfig, source: ReplicaSource, on_checkpoint: Callable[[int], None]) -> None:
         super().__init__(daemon=True)
         self._run_directory = config.run_directory
-        self._staging_directory: Path = config.agent_directory / "incoming"
+        self._staging_directory: Path = config.agent_directory / STAGING_DIRECTORY
         self._on_checkpoint = on_checkpoint
         self.source = source
         self.link: Link | None = None

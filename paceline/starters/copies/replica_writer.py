@@ -36,6 +36,7 @@ from paceline.starters.copies.run_listing import (
     RunListing,
     ranks_with_snapshots,
 )
+from paceline.starters.copies.standby_files import STANDBY_FILES_DIRECTORY, store_saved_files
 from paceline.system.file_io import fsync_path, open_file, replace_file
 
 
@@ -53,6 +54,7 @@ class ReplicaWriter:
         self._directory = directory
         self._staged_files = staging / "files"
         self._staged_checkpoint = staging / "checkpoint"
+        self._saved_files = staging / STANDBY_FILES_DIRECTORY
         self._may_fill_disk = may_fill_disk
         self._earlier_copy = earlier_copy or directory
         self._is_directory_prepared = False
@@ -64,6 +66,8 @@ class ReplicaWriter:
         for entry in listing.checkpoint_files:
             self.staged_path(entry.name, is_checkpoint_file=True)
         try:
+            if listing.saved_files is not None:
+                store_saved_files(channel, listing.saved_files, self._saved_files)
             if listing.step is not None:
                 self._update_checkpoint(channel, listing, stored_model)
                 stored_model.open_newest(self._directory)

@@ -23,7 +23,7 @@ from paceline.starters.copies.model_chunks import MODEL_FILE, ModelChunk, list_m
 from paceline.starters.copies.saved_runs import STORE_ID_FILE
 
 _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
-# The files of a run that are copied. Plots, and files that the script has written, are not among them.
+# The files of a run that are copied. Plots are not among them; nor are the script's (``standby_files.py``).
 REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", STORE_ID_FILE, "run.json", "summary.json")
 MAX_REWRITTEN_BYTES = 1 << 20
 APPEND_ONLY_FILE_PATTERN = re.compile(
@@ -32,6 +32,14 @@ APPEND_ONLY_FILE_PATTERN = re.compile(
 CHECKPOINT_FILE_PATTERN = re.compile(_FILE_NAME)
 # Files of the run's directory that a resume reads.
 RESUME_SIDECAR_FILES = (epoch_hashes.FILE_NAME, reduce_history.FILE_NAME)
+
+
+class ScriptFiles(msgspec.Struct, frozen=True):
+    """``listing``: lists files that the script has written, whose names begin with their root. ``skipped``: files that
+    were left out because they are unreadable, or were modified too late."""
+
+    listing: FileEntry
+    skipped: list[bytes] = []
 
 
 class RunListing(msgspec.Struct, frozen=True, tag=33):
@@ -44,6 +52,7 @@ class RunListing(msgspec.Struct, frozen=True, tag=33):
     model_chunks: list[ModelChunk] = []
     step: NonNegativeInt | None = None  # the checkpoint's; None without one
     samples: NonNegativeInt | None = None  # set if the standby can then continue the run, after so many samples
+    saved_files: ScriptFiles | None = None  # all that the standby is to keep; None if that is unchanged
 
     @property
     def size_bytes(self) -> int:

@@ -1,7 +1,7 @@
 """Keeps the copies of a ``--hosts`` run up to date, with a thread at each end of a link (``run_transfer.py``).
 
 Every machine gets settings, metrics, events and logs once a second, for ``paceline attach`` and ``paceline runs``. The
-standby also gets the scripts' variables and the newest checkpoint.
+standby also gets the scripts' variables, the files that they have saved, and the newest checkpoint.
 """
 
 from __future__ import annotations
@@ -34,14 +34,19 @@ from paceline.starters.copies.run_listing import (
     RunSelection,
 )
 from paceline.starters.copies.run_transfer import NodeLostError, RunFileChannel, RunTransferLink
+from paceline.starters.copies.standby_files import SavedFileSelector
 from paceline.system.host_limits import usable_cores
 
 _SEND_INTERVAL_S = 1.0
+_SAVE_POLLS_PER_INTERVAL = 10
 # The fractions of time that may be spent on sending checkpoints and on sending script variables. The budgets are
 # separate, so that a large checkpoint does not delay the variables.
 _CHECKPOINT_TIME_FRACTION = 0.04
 _AUTOMATIC_CHECKPOINT_TIME_FRACTION = 0.025  # checking and storing a copy take some time on top of this
 _VARIABLES_TIME_FRACTION = 0.01
+_SAVED_FILES_TIME_FRACTION = 0.05  # a log that only grows gets the fraction of the variables
+_SAVES_CREDIT_S = 120.0  # the unused share of at most this much time can be spent at once
+_FIRST_COPY_DELAY_S = 180.0  # from then on, the first checkpoint is sent whatever it costs
 _MIN_ATTEMPT_S = 1.0  # a transfer may always take this long, which also measures the link
 _WRITING_LOCK = threading.Lock()  # the receiver of an ended link may still use the staging directory
 
@@ -90,6 +95,14 @@ class _CopyPostponedError(Exception):
         self.expected_s = expected_s
 
 
+class _CopyFailedError(Exception):
+    """The peer has not stored the files. ``paused_s``: for how long the transfer has left the link free."""
+
+    def __init__(self, reason: str, paused_s: float) -> None:
+        super().__init__(reason)
+        self.paused_s = paused_s
+
+
 class ReplicaSender(threading.Thread):
     """Sends the files of ``directory`` to another machine, until the link ends or ``finish`` is called.
 
@@ -120,7 +133,7 @@ class ReplicaSender(threading.Thread):
         self._get_samples_for_step = get_samples_for_step
         self._warn = warn
         self._host_name = host_name
-        self._has_warned_of_failure = False
+        self._failed_subjects = set[str]()
         self._yields_link = job.pace.averages_parameters or "pace" in job.auto_options
         self._saves_cpu_time = self._yields_link and job.saves_by_itself and not is_shared
         self._last_copy_s = -math.inf  # a resumed run may be far ahead of the standby, so its first copy is due at once
@@ -134,6 +147,14 @@ class ReplicaSender(threading.Thread):
         fraction = _AUTOMATIC_CHECKPOINT_TIME_FRACTION if job.saves_by_itself else _CHECKPOINT_TIME_FRACTION
         self._checkpoint_throttle = TransferThrottle(copy_time_fraction(job, fraction))
         self._variables_throttle = TransferThrottle(_VARIABLES_TIME_FRACTION)
+        self._first_copy_due_s = time.monotonic() + _FIRST_COPY_DELAY_S
+        # An unchanged script continues from a checkpoint. Any other continues after its last step, and needs each file.
+        self._sends_each_save = not job.is_ddp_script
+        self._saved_files = SavedFileSelector({"work": Path.cwd(), "run": directory}, job, host_name)
+        self._sent_version_by_name: dict[str, str] | None = None
+        self._has_unsent_save = False
+        self._saves_due_s = -math.inf
+        self._growth_due_s = -math.inf
         self._finish_event = threading.Event()
         # True if another machine will continue the run. This thread then sends the last checkpoint, and no summary.
         self.is_failing_over = False
@@ -148,12 +169,17 @@ class ReplicaSender(threading.Thread):
                 self._send_run_files()
                 if self._is_peer_standby_fn() and self._variables_throttle.is_due:
                     self._send_variables()
-                if self._is_peer_standby_fn() and self._checkpoint_throttle.is_due and self._is_copy_affordable():
+                if self._is_peer_standby_fn() and self._is_checkpoint_due():
                     self._send_checkpoint_if_new()
                 self._warn_if_copy_lags()
-                self._finish_event.wait(_SEND_INTERVAL_S)
+                for _ in range(_SAVE_POLLS_PER_INTERVAL):
+                    self._finish_event.wait(_SEND_INTERVAL_S / _SAVE_POLLS_PER_INTERVAL)
+                    if self._is_peer_standby_fn() and not self._finish_event.is_set() and self._are_saved_files_due():
+                        self._send_saved_files()
             self._send_run_files()
             if self.is_failing_over and self._is_peer_standby_fn():
+                if self._sends_each_save:
+                    self._send_saved_files()
                 self._send_checkpoint_if_new()
                 self._send_variables()  # the checkpoint lacks the variables of lost workers
             self.link.close()
@@ -161,6 +187,13 @@ class ReplicaSender(threading.Thread):
     @property
     def _has_run_ended(self) -> bool:
         return self._finish_event.is_set() and not self.is_failing_over
+
+    @property
+    def _is_first_copy_overdue(self) -> bool:
+        return not self._last_sent_checkpoint_name and time.monotonic() >= self._first_copy_due_s
+
+    def _is_checkpoint_due(self) -> bool:
+        return self._is_first_copy_overdue or (self._checkpoint_throttle.is_due and self._is_copy_affordable())
 
     def _is_copy_affordable(self) -> bool:
         """False until the steps since the last copy outweigh the CPU time for one of the newest checkpoint."""
@@ -192,6 +225,37 @@ class ReplicaSender(threading.Thread):
             if selection.files:
                 self._variables_throttle.record_transfer(start_s, time.monotonic() - idle_s)
 
+    def _are_saved_files_due(self) -> bool:
+        self._has_unsent_save |= self._saved_files.log.read_new_lines() and self._sends_each_save
+        if self._has_unsent_save:
+            return time.monotonic() >= self._saves_due_s
+        return self._sends_each_save and time.monotonic() >= self._growth_due_s
+
+    def _send_saved_files(self) -> None:
+        def end_with_run() -> None:
+            if self._has_run_ended:  # the standby must get the summary before the link closes
+                raise OSError("the run has ended")
+
+        if self._is_directory_shared:
+            return
+        start_s = time.monotonic()
+        idle_s = 0.0
+        self._saved_files.log.read_new_lines()
+        versions = self._saved_files.list_versions()
+        if versions != self._sent_version_by_name:
+            server = FileServer(on_hashing=end_with_run)
+            try:
+                idle_s = self._serve_listing(RunListing(saved_files=self._saved_files.offer(server, versions)), server)
+                self._sent_version_by_name = versions
+            except _CopyFailedError as failed:
+                if versions == self._saved_files.list_versions():  # else the script has saved a file again
+                    self._warn_of_failure("the script's files", failed)
+        self._has_unsent_save = versions != self._sent_version_by_name or "" in versions.values()
+        # Sizes vary widely, so the durations add up; ``TransferThrottle`` would go by the shorter of two.
+        busy_s = max(time.monotonic() - idle_s - start_s, 0.0)
+        self._saves_due_s = max(self._saves_due_s, start_s - _SAVES_CREDIT_S) + busy_s / _SAVED_FILES_TIME_FRACTION
+        self._growth_due_s = start_s + max(busy_s / _VARIABLES_TIME_FRACTION, _SEND_INTERVAL_S)
+
     def _send_checkpoint_if_new(self) -> None:
         start_s = time.monotonic()
         # the checkpoint may have been replaced by a newer one in the meantime
@@ -206,7 +270,10 @@ class ReplicaSender(threading.Thread):
                 parts = host_parts.part_names([latest])
                 host_parts.record_standby_parts(host_parts.parts_directory(latest), parts | self._standby_parts)
                 selection.add_checkpoint(latest, with_parts=False)
-                if self._may_postpone and not embedding_file_hashes(latest):  # the standby's memory has no rows
+                self._send_saved_files()  # they may be newer than the checkpoint, but not older
+                start_s = time.monotonic()
+                may_postpone = self._may_postpone and not self._is_first_copy_overdue
+                if may_postpone and not embedding_file_hashes(latest):  # the standby's memory has no rows
                     limit_s = self._checkpoint_throttle.attempt_limit_s(start_s)
             try:
                 idle_s = self._serve(selection, self._get_samples_for_step(step), limit_s)
@@ -220,12 +287,34 @@ class ReplicaSender(threading.Thread):
             self._last_sent_checkpoint_name = name
 
     def _serve(self, selection: RunSelection, samples: int | None = None, limit_s: float = math.inf) -> float:
-        """Lets the peer fetch the files. Returns for how many of the seconds the link was free. Raises
-        _CopyPostponedError once a checkpoint has used the link for ``limit_s``, unless the standby is to take over."""
+        """Like ``_serve_listing``, but a failure only gives a warning."""
         server = FileServer()
         if (listing := selection.offer(server, samples)) == RunListing():
             return 0.0
-        is_yielding = self._yields_link and listing.step is not None
+        try:
+            idle_s = self._serve_listing(listing, server, limit_s)
+        except _CopyFailedError as failed:
+            self._warn_of_failure("this run", failed)
+            return failed.paused_s
+        if self._lag is not None and listing.step is not None:
+            self._lag.copied_step = listing.step
+        self._copied = selection.versions
+        return idle_s
+
+    def _warn_of_failure(self, subject: str, failed: _CopyFailedError) -> None:
+        if not (self._has_run_ended or subject in self._failed_subjects):
+            self._failed_subjects.add(subject)
+            what = f"{self._host_name} cannot keep a copy of {subject}"
+            self._warn(format_warning(what, why=str(failed), fix="free space"))
+
+    def _serve_listing(self, listing: RunListing, server: FileServer, limit_s: float = math.inf) -> float:
+        """Lets the peer fetch the files. Returns for how many of the seconds the link was free.
+
+        Raises _CopyFailedError. Raises _CopyPostponedError once a checkpoint has used the link for ``limit_s``, unless
+        the standby is to take over.
+        """
+        has_saved_files = listing.saved_files is not None
+        is_yielding = self._yields_link and (listing.step is not None or has_saved_files)
         paused_s = 0.0
         busy_times_s = list[float]()  # for each answer, which has up to CHUNK_BYTES
         is_postponed = False
@@ -233,7 +322,7 @@ class ReplicaSender(threading.Thread):
         def answer(request: bytes) -> bytes:
             nonlocal is_postponed
             is_postponed |= limit_s < math.inf and sum(busy_times_s) > limit_s and not self.is_failing_over
-            if is_postponed or (is_yielding and self._has_run_ended):
+            if is_postponed or ((is_yielding or has_saved_files) and self._has_run_ended):
                 return encode_refusal("the copy is postponed" if is_postponed else "the run has ended")
             return server.answer(request)
 
@@ -248,21 +337,13 @@ class ReplicaSender(threading.Thread):
                 self._finish_event.wait(pause_s)
 
         try:
-            idle_s = self.transfer_link.serve_listing(listing, answer, pause)
+            return self.transfer_link.serve_listing(listing, answer, pause) + paused_s
         except NodeLostError:
             raise
         except PacelineError as error:
             if is_postponed:
                 raise _CopyPostponedError(median(busy_times_s) * listing.size_bytes / CHUNK_BYTES) from None
-            if not (self._has_run_ended or self._has_warned_of_failure):
-                self._has_warned_of_failure = True
-                what = f"{self._host_name} cannot keep a copy of this run"
-                self._warn(format_warning(what, why=error.what, fix="free space"))
-            return paused_s
-        if self._lag is not None and listing.step is not None:
-            self._lag.copied_step = listing.step
-        self._copied = selection.versions
-        return idle_s + paused_s
+            raise _CopyFailedError(error.what, paused_s) from None
 
 
 class ReplicaSenderGroup:

@@ -17,6 +17,7 @@ from paceline.errors import HostError
 from paceline.hosts.files.file_planner import plan_files
 from paceline.hosts.files.file_requests import FileSourceDescription, GetFilePlan, PublishSavedFiles, derive_file_secret
 from paceline.hosts.files.path_resolver import Access
+from paceline.hosts.files.saved_file_log import SavedFileLog
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.hosts.files.script_file_server import ScriptFileServer
 from paceline.hosts.files.worker_files import WorkerFiles
@@ -264,6 +265,22 @@ def test_file_saved_before_resume_wins_over_own_file(machines):
     machines.start_run()
     machines.barrier()
     assert (machines.read("best.pt"), (machines.second / "best.pt").read_text()) == ("new", "last week's")
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({}, [True, True]), ({"exclude_files": ("secret.*",)}, [True, False]), ({"data": "own"}, [False, False])],
+)
+def test_log_marks_only_files_that_are_not_withheld_for_standby(machines, tmp_path, options, expected):
+    machines.start_run(**options)
+    for name in ("best.pt", "secret.pt"):
+        machines.save(name, "weights")
+    machines.barrier()
+    log = SavedFileLog({"work": machines.first, "run": tmp_path})
+    log.read_new_lines()
+    assert [
+        log.find_versions(f"run/a/work/{name}")[Writer()].may_travel for name in ("best.pt", "secret.pt")
+    ] == expected
 
 
 def test_older_copy_after_failover_gives_warning(machines):

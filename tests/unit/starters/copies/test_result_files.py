@@ -13,10 +13,10 @@ from paceline.network.files.file_server import FileServer
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.starters.copies.result_files import (
     FetchedFiles,
-    ScriptFiles,
     fetch_script_files,
     offer_script_files,
 )
+from paceline.starters.copies.run_listing import ScriptFiles
 from tests.support.file_channels import DirectChannel
 
 

@@ -11,6 +11,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -24,12 +25,15 @@ from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.variables.variable_files import SnapshotHeader, read_snapshot, snapshot_path, write_snapshot
 from paceline.errors import ConfigError, HostError, UsageError
 from paceline.events import RunInfo, Summary
+from paceline.hosts.files.file_requests import PublishSavedFiles, encode_json
+from paceline.hosts.files.saved_file_log import SAVED_FILES_LOG
 from paceline.network.connect import connect
 from paceline.network.files.file_protocol import FileEntry
 from paceline.network.files.file_server import FileServer, OpenContent
 from paceline.network.job_key import JobKey
 from paceline.paces import parse_pace
 from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.protocol.hosts.saved_files import SavedFile, Writer
 from paceline.report.run_directories import list_runs
 from paceline.run_lock import lock_run_directory
 from paceline.starters.copies import received_run, run_transfer
@@ -284,6 +288,27 @@ def test_copy_waits_until_steps_outweigh_cpu_time_except_after_resume(
                 rounds.get()
             rounds.get(timeout=WAIT_S)
         assert saved == expected
+
+
+@pytest.mark.parametrize("script_kind", ["ddp", "wrap"])
+def test_first_checkpoint_is_sent_in_time_whatever_it_costs_and_after_saved_files(
+    tmp_path: Path, script_kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, standby = run(LocalRunPaths(tmp_path, tmp_path / "train.py")), tmp_path / "standby"
+    standby.mkdir()
+    (best := source / "best.pt").write_text("best")
+    file = SavedFile(best.stat().st_mtime_ns, may_travel=True)
+    (source / "logs").mkdir(exist_ok=True)
+    (source / SAVED_FILES_LOG).write_bytes(encode_json(PublishSavedFiles(Writer(), {str(best): file})) + b"\n")
+    save_with_frozen_base(source, 2)
+    monkeypatch.setattr("paceline.starters.copies.run_replication._FIRST_COPY_DELAY_S", 0.0)
+    monkeypatch.setattr(TransferThrottle, "is_due", False)
+    monkeypatch.setattr(TransferThrottle, "attempt_limit_s", lambda *_: 0.0)
+    copies = SimpleQueue[str]()
+    saved = SimpleNamespace(append=lambda _: copies.put((standby / "incoming/saved/run/best.pt").read_text()))
+    job = Job(name="test", pace=parse_pace("overlap:4"), **{"script_kind": "ddp"} if script_kind == "ddp" else {})
+    with sender_to_standby(source, standby, job, saved, print):
+        assert copies.get(timeout=WAIT_S) == "best"
 
 
 @pytest.mark.parametrize("copy_s", [0.1, 3.0, 30.0, 600.0])
