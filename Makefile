@@ -55,7 +55,7 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup demo test ci hosts acceptance long trackers newest versions release check lint types format simulate groups defaults \
-  portable programs combinations elsewhere gpu docs soak machines fuzz bench clean
+  portable programs combinations elsewhere gpu docs soak fuzz bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -179,12 +179,10 @@ docs: $(READY) ## make the manual a site with a search: site/
 	@$(BIN)/zensical build --strict
 	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory site"
 
-soak: $(READY) ## run JOBS small jobs with two faults each (200), then kill KILLS processes at every pace (200)
+soak: $(READY) ## random faults: RUNS runs on virtual machines (150; root, sshd, nft), JOBS small jobs (200), KILLS at every pace (200)
+	@$(BIN)/python -m tests.soak.machine_faults $(or $(RUNS),150)
 	@$(BIN)/python -m tests.soak.two_faults $(or $(JOBS),200)
 	@$(BIN)/python -m tests.soak.workers $(or $(KILLS),200) $(ARGS)
-
-machines: $(READY) ## lose and cut off firewalled virtual machines for MINUTES (60), and count every sample (root, sshd, nft)
-	@$(BIN)/python -m tests.soak.machines $(or $(MINUTES),60) $(ARGS)
 
 fuzz: $(READY) ## N damaged inputs for every decoder of bytes from elsewhere (1000000)
 	@$(BIN)/python -m tests.fuzz $(or $(N),1000000) $(ARGS)

@@ -53,6 +53,10 @@ class Terminal:
     def has_ended(self) -> bool:
         return self._process.poll() is not None and not self._reader.is_alive()
 
+    @property
+    def exit_code(self) -> int | None:
+        return self._process.poll()
+
     def type(self, text: str) -> None:
         os.write(self._keyboard, text.encode())
 

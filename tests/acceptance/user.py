@@ -6,13 +6,17 @@ import json
 import re
 import shutil
 import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import torch
 from safetensors.torch import load_file
 
 from tests.acceptance.terminals import Terminal
-from tests.support.hosts.machines import Machines
+from tests.support.hosts.machines import Machines, start_machines
+from tests.support.hosts.namespaces import firewall_unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
 
 SCRIPTS = Path(__file__).parent / "scripts"
 FIRST_CHECKPOINT = "first checkpoint saved"
@@ -117,3 +121,23 @@ class User:
             assert set(_DEATH_LINE.findall(output)) == set()
             events = map(json.loads, self.machines.events(0).splitlines())
             assert [event for event in events if event.get("kind") == "died"] == []
+
+
+@contextmanager
+def open_user(count: int, directory: Path, guests: Collection[int] = (), **options: object) -> Iterator[User]:
+    """Yields a user with machines that share nothing. ``guests`` are behind NAT, and have no SSH server.
+    ``options``: for ``start_machines``."""
+    with ExitStack() as opened:
+        terminals: list[Terminal] = []
+        opened.callback(lambda: [terminal.close() for terminal in terminals])
+        options |= {"old": [], "empty": range(1, count), "without_sshd": guests, "nat": {each: {} for each in guests}}
+        user = User(opened.enter_context(start_machines(count, directory, **options)), directory)
+        terminals = user.terminals
+        yield user
+
+
+def machines_unavailable_reason() -> str:
+    """Returns why ``open_user`` cannot work here, or nothing."""
+    if SERVER is None or not shutil.which("ssh"):
+        return "sshd is not installed (openssh-server)"
+    return firewall_unavailable_reason()

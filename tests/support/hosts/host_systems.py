@@ -24,9 +24,9 @@ _MAX_KEPT_BYTES = 1 << 20
 # ext4 lists a folder by a hash of the names, with a seed for each file system. Without loop devices, tmpfs lists by
 # age. The shell also unmounts if the test is killed.
 _MOUNT = """
-{ truncate -s 64G "$0.img" &&
+{ [ "$2" = 0 ] && truncate -s 64G "$0.img" &&
   mkfs.ext4 -q -O ^has_journal,^resize_inode,sparse_super2 -E "hash_seed=$1,lazy_itable_init=1" "$0.img" &&
-  mount -o loop,nobarrier,noinit_itable "$0.img" "$0"; } >&2 || mount -t tmpfs none "$0" || exit
+  mount -o loop,nobarrier,noinit_itable "$0.img" "$0"; } >&2 || mount -t tmpfs -o "size=$2m" none "$0" || exit
 rm -f "$0.img"; echo mounted; read _; umount -l "$0"
 """
 
@@ -82,10 +82,10 @@ class HostSystem:
 
 
 @contextmanager
-def own_file_system(directory: Path, seed: int) -> Iterator[None]:
+def own_file_system(directory: Path, seed: int, size_mb: int = 0) -> Iterator[None]:
     """Mounts an empty file system, whose order of listing a folder depends on ``seed``. Afterwards ``directory`` has
-    only the small files of its run directories, for the checks at a test's end."""
-    command = ["sh", "-c", _MOUNT, str(directory), str(uuid.UUID(int=seed))]
+    only the small files of its run directories, for the checks at a test's end. ``size_mb``: 0 for no limit."""
+    command = ["sh", "-c", _MOUNT, str(directory), str(uuid.UUID(int=seed)), str(size_mb)]
     kept = directory.with_suffix(".kept")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True) as shell:
         assert shell.stdout is not None

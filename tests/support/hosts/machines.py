@@ -23,7 +23,7 @@ from paceline.starters.agent.agent_config import load_agent_config
 from paceline.system.system_calls import pidfd_open
 from tests.support.hosts.host_systems import PYTHON_DIRECTORIES, HostSystem, own_file_system
 from tests.support.hosts.namespaces import Host, behind_nat, some_hosts
-from tests.support.hosts.ssh_server import AS_REMOTE_USER, REMOTE_USER_ID, processes_on, serve_ssh, trust, write_passwd
+from tests.support.hosts.ssh_server import processes_on, serve_ssh, trust
 from tests.support.processes.runner import Runner, RunningCommand, await_death
 
 WAIT_S = 150.0
@@ -124,7 +124,6 @@ class Machines:
             *self.hosts[machine].exec_prefix,
             *system.command_prefix([*self.shared_variables, *inherited]),
             *("sh", "-c", _IN_DIRECTORY, str(self._project_copy(machine) or self.project_path)),
-            *(AS_REMOTE_USER if system.passwd else ()),
         )
 
     def paceline(self, machine: int, *arguments: str, **variables: str) -> RunningCommand:
@@ -189,6 +188,23 @@ class Machines:
                 yield
                 self.hosts[machine].plug()
 
+    def change_address(self, machine: int, address: str) -> None:
+        """Gives a machine a new address, at which the first machine's SSH keys work too."""
+        host, config = self.hosts[machine], self.shared_directory.with_name("ssh_config")
+        host.change_address(address)
+        config.write_text(config.read_text().replace(f"Host {host.address}", f"Host {host.address} {address}"))
+
+    @contextmanager
+    def full_disk(self, machine: int) -> Iterator[None]:
+        """Fills the file system with the machine's project, home and temporary files. Needs ``disk_mb``."""
+        filler = self.systems[machine].directory / "filler"
+        assert shutil.disk_usage(filler.parent).total < 1 << 30
+        with filler.open("wb", buffering=0) as file, suppress(OSError):
+            while True:
+                file.write(bytes(1 << 20))
+        yield
+        filler.unlink()
+
     def kill(self, machine: int) -> None:
         """Kills all processes of a machine at once, but for its SSH server."""
         while pids := self._pids(machine):
@@ -206,6 +222,11 @@ class Machines:
     def signal_process(self, machine: int, name: str, number: int) -> None:
         (pid,) = (pid for pid in self._pids(machine) if _process_name(pid) == name)
         os.kill(pid, number)
+
+    def process_names(self, machine: int) -> dict[int, str]:
+        """Returns the name of each of a machine's processes by its PID, except for those of its SSH server."""
+        names = {pid: _process_name(pid) for pid in self._pids(machine)}
+        return {pid: name for pid, name in names.items() if name and not name.startswith("sshd")}
 
     def _pids(self, machine: int, *, of_ssh_server: bool = False) -> list[int]:
         output = subprocess.check_output(["ip", "netns", "pids", self.hosts[machine].namespace], text=True)
@@ -335,7 +356,7 @@ def start_machines(
     shares: bool = False,
     variables: str = "",
     firewall: bool = False,
-    as_root: bool = True,
+    disk_mb: int = 0,
     cgroup_prefixes: Sequence[tuple[str, ...]] = (),
     old: Collection[int] | None = None,
     empty: Collection[int] = (),
@@ -345,7 +366,7 @@ def start_machines(
 ) -> Iterator[Machines]:
     """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes.
     ``firewall``: each machine lets only SSH and OPEN_PORT in, and ``Machines.run`` uses that port.
-    ``as_root``: False for a user without privileges, who must be able to read this Python and ``directory``.
+    ``disk_mb``: the size of each machine's file system, for ``Machines.full_disk``; 0 for no limit.
     ``cgroup_prefixes``: the ``Host.cgroup_prefix`` of each machine.
     ``old``: the machines with an old copy of the project; by default the last. ``empty``: those without the project.
     ``bare``: those that also lack this Python, its packages and the checkout.
@@ -362,14 +383,13 @@ def start_machines(
         roots = [directory / f"host-{machine}" for machine in range(count)]
         for machine, root in enumerate(roots):
             root.mkdir()
-            if machine:
-                opened.enter_context(own_file_system(root, seed=machine))
+            if machine or disk_mb:
+                opened.enter_context(own_file_system(root, seed=machine, size_mb=disk_mb))
         opened.callback(runner.close)
         machines = Machines(hosts, directory, runner, [root / "disk" for root in roots])
         machines.public_hosts = public_hosts
         machines.systems = [
-            _create_system(machine, roots, runner.cwd, is_bare=machine in bare, as_root=as_root)
-            for machine in range(count)
+            _create_system(machine, roots, runner.cwd, is_bare=machine in bare) for machine in range(count)
         ]
         machines.old = old if old is not None else [count - 1] * (count > 1 and not shares)
         machines.empty = {*empty, *bare}
@@ -384,15 +404,13 @@ def start_machines(
             if machine and machine not in without_sshd:
                 opened.enter_context(serve_ssh(host, keys, machines.systems[machine], accepted=variables.split()))
                 trust(host, keys)
-                settings += [f"Host {host.address}", f"IdentityFile {keys}/user"]
+                settings += [f"Host {host.address}", f"HostKeyAlias {host.address}", f"IdentityFile {keys}/user"]
                 settings += [f"UserKnownHostsFile {keys}/known_hosts", "GlobalKnownHostsFile none"]
         (directory / "ssh_config").write_text("\n".join(settings) + "\n")
         (directory / "bin" / "ssh").write_text(
             f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n'
         )
         (directory / "bin" / "ssh").chmod(0o755)
-        if not as_root:
-            subprocess.run(["chown", "-R", f"{REMOTE_USER_ID}:{REMOTE_USER_ID}", directory], check=True)
         if firewall:
             machines.port_options = ("--port", str(OPEN_PORT))
             for host in hosts:
@@ -402,13 +420,10 @@ def start_machines(
         yield machines
 
 
-def _create_system(machine: int, roots: Sequence[Path], project: Path, *, is_bare: bool, as_root: bool) -> HostSystem:
+def _create_system(machine: int, roots: Sequence[Path], project: Path, *, is_bare: bool) -> HostSystem:
     root = roots[machine]
     hidden = [*(other for other in roots if other != root), *(PYTHON_DIRECTORIES if is_bare else ())]
-    passwd = None if as_root else root / "passwd"
-    system = HostSystem(f"host{machine}", root, root / "home", project, root / "disk", passwd, hidden)
+    system = HostSystem(f"host{machine}", root, root / "home", project, root / "disk", hidden=hidden)
     system.create_files()
     (root / "disk").mkdir()
-    if passwd:
-        write_passwd(passwd, system.home)
     return system
