@@ -81,6 +81,15 @@ def num_values_beneath_result(code: CodeType, offset: int) -> int:
     )
 
 
+@cache
+def operand_slots(code: CodeType, offset: int) -> tuple[int, ...]:
+    """Returns the stack slots beneath the result of the instruction at ``offset``, except those of ``for`` loops."""
+    loops, depth = _loops_and_stack_depth(code, offset)
+    of_loops = {loop.iterator_stack_slot + index for loop in loops for index in range(STACK_SLOTS_PER_LOOP)}
+    num_values = min(num_values_beneath_result(code, offset), depth - 1)
+    return tuple(slot for slot in range(num_values) if slot not in of_loops)
+
+
 def are_stack_slots_known(code: CodeType) -> bool:
     """True if all paths to each instruction give the same stack depth, within the compiler's stack size. False means
     that this module misreads an opcode, so the stack slots from ``enclosing_loops`` are unreliable."""

@@ -14,7 +14,8 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from types import CellType, CodeType, FrameType, FunctionType, ModuleType
+from numbers import Number
+from types import CellType, CodeType, FrameType, FunctionType, MethodDescriptorType, ModuleType
 from typing import Any
 
 from paceline.core.interpreter.bytecode import (
@@ -26,6 +27,7 @@ from paceline.core.interpreter.bytecode import (
     enclosing_loops,
     is_next_without_default,
     loop_ignores_items,
+    operand_slots,
 )
 from paceline.core.process.user_traceback import (
     cache_until_user_code_changes,
@@ -40,6 +42,8 @@ from paceline.system.loaded_modules import module_globals
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 _NUM_TAG_BITS = 2  # since Python 3.14, the lowest bits of a stack slot are flags; both are set for an index
 _TAG_MASK = (1 << _NUM_TAG_BITS) - 1
+_BORROWED_TAG = int(sys.version_info >= (3, 14))  # marks a stack slot that owns no reference
+_OPERAND_PREFIX = "operand "
 CAN_READ_STACK = is_python_known()  # False only in a script that runs alone
 
 
@@ -65,8 +69,33 @@ class VariableScope:
         assert self.frame is not None
         return frame_locals(self.frame)
 
+    def read_operands(self) -> dict[str, Any]:
+        """Returns the data that an unfinished statement holds, such as the old ``total`` of ``total += train()``.
+        ``write_variable`` accepts their names. Do not call it while the frame leaves a loop."""
+        if (frame := self.frame) is None or frame.f_lasti < 0 or not can_read_loops(frame):
+            return {}
+        first = len(_local_names(frame.f_code))
+        slots = operand_slots(frame.f_code, frame.f_lasti)
+        values = _read_frame_slots(frame, [first + slot for slot in slots])
+        return {
+            f"{_OPERAND_PREFIX}{slot}": value
+            for slot, beneath, value in zip(slots, [None, *values], values, strict=False)
+            # A method such as ``append`` must get the object itself, and no copy.
+            if _is_data(value) and type(beneath) is not MethodDescriptorType
+        }
+
+    def _write_operand(self, name: str, value: Any) -> None:
+        old = self.read_operands().get(name, UNSET)
+        # The interpreter appends to the list of a comprehension without checking its type.
+        if self.frame is not None and old is not UNSET and (type(old) is not list or type(value) is list):
+            slot = len(_local_names(self.frame.f_code)) + int(name.removeprefix(_OPERAND_PREFIX))
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))  # the old value is leaked, since it may be borrowed
+            _frame_words(self.frame, [slot])[0].value = id(value) | _BORROWED_TAG
+
     def write_variable(self, name: str, value: Any) -> None:
-        if self.module_globals is not None:
+        if name.startswith(_OPERAND_PREFIX):
+            self._write_operand(name, value)
+        elif self.module_globals is not None:
             self.module_globals[name] = value
         elif self.frame is not None and name in _local_names(self.frame.f_code):
             variables = self.frame.f_locals
@@ -75,6 +104,14 @@ class VariableScope:
                 ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.frame), ctypes.c_int(0))
                 if not {"locals", "vars"} & {*self.frame.f_code.co_names}:
                     variables.clear()
+
+
+def _is_data(value: Any) -> bool:
+    """True for a number, list, tuple, array, or tensor without a gradient."""
+    kind = type(value)
+    if (kind.__module__, kind.__name__) == ("torch", "Tensor"):
+        return not value.requires_grad
+    return kind in (list, tuple) or kind.__name__ == "ndarray" or issubclass(kind, Number)
 
 
 def user_scopes_on_stack() -> dict[str, VariableScope]:
@@ -264,7 +301,8 @@ def _local_names(code: CodeType) -> tuple[str, ...]:
 
 
 def _read_frame_slots(frame: FrameType, indices: range | list[int]) -> list[Any]:
-    addresses = [word.value & ~_TAG_MASK for word in _frame_words(frame, indices)]
+    words = [word.value for word in _frame_words(frame, indices)]
+    addresses = [0 if word & _TAG_MASK == _TAG_MASK else word & ~_TAG_MASK for word in words]
     return [ctypes.cast(address, ctypes.py_object).value if address else UNSET for address in addresses]
 
 

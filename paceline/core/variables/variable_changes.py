@@ -8,6 +8,7 @@ import weakref
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from numbers import Number
 from typing import Any, TypeAlias
 
 import msgspec
@@ -80,6 +81,15 @@ class VariablesView:
                     described[name, variable] = self.value_capture.describe(value)
         return described
 
+    def describe_operands(self) -> DescribedVariables:
+        """Describes what unfinished statements hold, except objects that the described variables lead to."""
+        return {
+            (name, operand): self.value_capture.describe(value)
+            for name, scope in self.scopes.items()
+            for operand, value in scope.read_operands().items()
+            if isinstance(value, Number) or id(value) not in self.value_capture.values_by_id
+        }
+
 
 class VariableTracker:
     """Compares the script's variables with their initial values. Each comparison calls ``new_capture``."""
@@ -139,6 +149,7 @@ class VariableTracker:
         by_variable = defaultdict[VariablePath, list[tuple[VariablePath, DescribedValue, DescribedValue]]](list)
         for difference in self._diff_against_initial(view):
             by_variable[difference[0][:2]].append(difference)
+        by_variable.update({key: [(key, MISSING, value)] for key, value in view.describe_operands().items()})
         changes = list[VariableChange]()
         capture = view.value_capture
         capture.remaining_byte_budget = max_bytes

@@ -220,6 +220,26 @@ def test_restart_restores_variables(case, in_function, tmp_path, monkeypatch):
     assert (result, failures) == (oracle, {})
 
 
+@pytest.mark.parametrize("in_function", [False, True])
+@pytest.mark.parametrize(
+    ("setup", "statement"),
+    [
+        ("a = 0", "a += train()"),
+        ("a = torch.zeros(())", "a = a + train()"),
+        ("a = {'steps': 0.5}", "a['steps'] += train()"),
+        ("a = []", "a += [train()]"),
+        ("a = []", "a.append((n, train()))"),
+    ],
+)
+def test_restart_restores_operands_of_unfinished_statement(setup, statement, in_function, tmp_path, monkeypatch):
+    rounds = f"{setup}\nfor n in [*ROUNDS, len(ROUNDS)]:\n    {statement}\nreport(a)\n"
+    body = f"def main():\n{indent(rounds, '    ')}main()\n" if in_function else rounds
+    result, oracle, failures, _ = run_with_restart(
+        tmp_path, f"{TOP}def train():\n    point()\n    return 1\n{body}", monkeypatch
+    )
+    assert (result, failures) == (oracle, {})
+
+
 @pytest.mark.parametrize(
     ("setup", "body", "reason"),
     [
