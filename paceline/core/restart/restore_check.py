@@ -81,6 +81,9 @@ class RestoreChecker:
         self.is_check_due = False
         now = self._try_fingerprint() or self._restored
         still_differing = self._saved.find_differences(now)
+        still_differing = [
+            name for name in still_differing if not self._fingerprinter.was_set_up_like(self._saved, name)
+        ]
         names = [name for name in self._saved.find_differences(self._restored) if name in still_differing]
         # What the replay has changed too, but by another amount, may be only a cache or a counter.
         changed = [name for name in names if now.has_other_settings(name) or self._restored.has_other_settings(name)]

@@ -60,7 +60,7 @@ _MAX_ITEMS = 64  # any other longer container is sampled
 
 class Fingerprint(msgspec.Struct, array_like=True, frozen=True):
     hashes_by_name: dict[str, tuple[int, int]]  # of all that has changed since training began
-    shared_names: list[str] = []  # the modules whose tensors share memory with a tensor outside of any module
+    shared_names: list[str] = []  # the modules whose parameters share memory with another tensor
 
     def find_changes(self, other: Fingerprint) -> list[str]:
         """Returns the names of the objects that prevent a skip between the two fingerprints."""
@@ -106,9 +106,16 @@ class Fingerprinter:
             if hashes != (initial := self._initial_hashes.get(path)):
                 settings, rest = hashes_by_name.get(name := _format_path(path), (0, 0))
                 # A new object has no settings that count, since the script may make it anew before each use.
-                settings += hashes[0] if has_settings and initial is not None and initial[0] != hashes[0] else 0
+                if has_settings and initial is not None and initial[0] != hashes[0]:
+                    settings += hashes[0] or 1
                 hashes_by_name[name] = settings, rest + _checksum([*map(_hide_text, path), hashes])
         return Fingerprint(hashes_by_name, walk.find_shared_names())
+
+    def was_set_up_like(self, saved: Fingerprint, name: str) -> bool:
+        """True if this process began with the settings that ``saved`` has for ``name``. A script that loads its own
+        checkpoint may make a change before its loop."""
+        initial = (hashes[0] for path, hashes in self._initial_hashes.items() if _format_path(path) == name)
+        return 0 < saved.hashes_by_name.get(name, (0, 0))[0] == sum(initial)
 
     def _setup_path(self, value: Any) -> VariablePath | None:
         reference, path = self._setup_objects.get(id(value), (None, None))
@@ -234,8 +241,7 @@ class _Walk:
             id(tensor): path
             for module, path in self.objects.values()
             if issubclass(type(module), nn.Module)
-            for table in ("_parameters", "_buffers")
-            for tensor in vars(module).get(table, {}).values()
+            for tensor in vars(module).get("_parameters", {}).values()
         }
         tensors = [each for each in self._tensors if is_plain_dense(each) and each.numel() and each.grad_fn is None]
         views = {each.untyped_storage().data_ptr() for each in tensors if id(each) not in path_by_id}
@@ -260,7 +266,7 @@ class _Hasher:
                     self._add_function(hook, self._settings, 0)
             else:
                 self._add(value, self._settings, 0)
-        return _checksum(self._settings) + 1, _checksum(self._rest)
+        return 0 if is_hook_list and not value else _checksum(self._settings) + 1, _checksum(self._rest)
 
     def _add(self, value: Any, parts: list[object], depth: int) -> None:
         kind: type = type(value)
@@ -308,7 +314,9 @@ class _Hasher:
 
     def _add_function(self, function: Any, parts: list[object], depth: int) -> None:
         """Adds the function's name, and the numbers and functions that it has captured."""
-        parts.append(_name_function(function))
+        name, line = _name_function(function)
+        parts.append(name)
+        self._rest.append(line)  # an edit of the script moves it
         captured = list[Any]()
         if type(function) is partial:
             captured = [function.func, *function.args, *function.keywords.values()]

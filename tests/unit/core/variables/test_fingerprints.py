@@ -34,8 +34,12 @@ criterion, step, shadow = functools.partial(nn.functional.huber_loss, delta=1.0)
 
 
 def fingerprint_after(code: str) -> Fingerprint:
+    return run_script("", code)[1]
+
+
+def run_script(setup: str, code: str) -> tuple[Fingerprinter, Fingerprint]:
     variables = {"__name__": __name__}
-    exec(SETUP, variables)
+    exec(SETUP + setup, variables)
 
     def view() -> VariablesView:
         capture = ValueCapture([*variables["model"].parameters()], set())
@@ -44,7 +48,7 @@ def fingerprint_after(code: str) -> Fingerprint:
     fingerprinter = Fingerprinter(lambda owner, name: False)
     fingerprinter.record_setup(view())
     exec(code, variables)
-    return msgspec.msgpack.decode(msgspec.msgpack.encode(fingerprinter.take(view())), type=Fingerprint)
+    return fingerprinter, msgspec.msgpack.decode(msgspec.msgpack.encode(fingerprinter.take(view())), type=Fingerprint)
 
 
 @pytest.mark.parametrize(
@@ -90,3 +94,14 @@ def test_generator_in_data_set_prevents_skip_but_ends_no_restart() -> None:
 def test_copy_in_place_of_shared_memory_ends_restart() -> None:
     copied = fingerprint_after("shadow = {name: tensor.clone() for name, tensor in shadow.items()}")
     assert fingerprint_after("").find_differences(copied) == ["the tensors that share memory with average"]
+
+
+@pytest.mark.parametrize("code", ["model[0].register_forward_hook(print)", "data.indices = [1]"])
+def test_change_that_restarted_script_makes_in_its_setup_is_recognized(code: str) -> None:
+    (name,) = (saved := fingerprint_after(code)).hashes_by_name
+    assert [run_script(setup, "")[0].was_set_up_like(saved, name) for setup in (code, "")] == [True, False]
+
+
+def test_hook_on_another_line_ends_no_restart() -> None:
+    code = "model.register_forward_hook(lambda *_: None)"
+    assert fingerprint_after(code).find_differences(fingerprint_after("\n" + code)) == []
