@@ -83,6 +83,10 @@ def _run_trials(arguments: Sequence[str], flags: Flags) -> int:
             verdict = compare(run_trial(case_job, program, partial(with_fault, has_no_replay=True)))
             if verdict.agrees:
                 verdict = Verdict(True, f"{cause}; if no batch must be replayed, {verdict.text}", verdict.not_compared)
+        has_own_optimizers = case_job.workers > 1 and job.pace.averages_parameters
+        if fault == "kill" and has_own_optimizers and not (verdict.agrees or result.exit_code):
+            cause = "with local steps, a replacement takes another rank's optimizer state, so check with --pace sync"
+            verdict = Verdict(False, f"{verdict.text}; {cause}", verdict.not_compared)
         console.log(f"{label:19}{verdict.text}{' (with 1 worker)' * (case_job.workers < job.workers)}")
         if verdict.not_compared:
             console.log(f"{'  not compared':19}{'; '.join(verdict.not_compared)}")
