@@ -70,6 +70,7 @@ INNER_EVALUATION = {
 }
 CYCLED_LOOP = """
 for _ in range(12):
+    optimizer.zero_grad()
     loss_of(next(batches)[0]).backward()
     optimizer.step()
 """
@@ -149,9 +150,33 @@ def test_temporary_path_and_cached_batches_are_named(runner: Runner) -> None:
     setup = "import itertools, tempfile; path = tempfile.mkdtemp(); batches = itertools.cycle(loader)"
     text = script(after_wrap=setup, epochs="0", result="os.listdir(path)").replace("history = []", CYCLED_LOOP)
     stopped = stop_in_third_epoch(runner, text)
-    assert "a resume or a replaced worker would train on only a part of loader 0" in stopped.err
+    assert "after the first pass over loader 0, a resume is refused" in stopped.err
     assert "error: the resumed script would train on only a part" in resume_run(runner, stopped, "--steps", "99").err
     assert "path: a new temporary path" in resume_run(runner, stopped, "--steps", "99", "--allow-changes").err
+
+
+def cycled_script(kill_step: int = 0) -> str:
+    """One worker has 8 batches in a pass, and takes 12 steps."""
+    text = script(after_wrap="import itertools; batches = itertools.cycle(loader)", epochs="0")
+    loop = f"history = []{CYCLED_LOOP}    die_once({kill_step})"
+    return text.replace("history = []", loop).replace("(step, 1)", "(step, 0)")
+
+
+@pytest.mark.long
+def test_restart_in_first_pass_of_cycle_is_exact(runner: Runner) -> None:
+    text = cycled_script(kill_step=3)
+    expected = last_line(runner.run(text, "--workers", "1"))
+    assert last_line(runner.start_run(text, "--workers", "1", KILL="1").end()) == expected
+    assert (runner.cwd / "died").exists()
+    stopped = runner.run(text, "--workers", "1", "--checkpoint-every", "2", "--steps", "2")
+    assert last_line(resume_run(runner, stopped, "--steps", "99")) == expected
+
+
+@pytest.mark.slow
+def test_kill_after_first_pass_of_cycle_ends_run(runner: Runner) -> None:
+    ended = runner.start_run(cycled_script(kill_step=10), "--workers", "1", KILL="1").end()
+    assert (ended.code, ended.summary["steps"] <= 10) == (3, True), ended.err
+    assert "the restarted worker 0 would train on only a part of loader 0" in ended.error
 
 
 @pytest.mark.slow

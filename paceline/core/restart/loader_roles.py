@@ -81,7 +81,7 @@ class LoaderRoles:
             self._detect_read_ahead(outer.loader)
         if record.is_cached and not self._has_warned_of_cycle:
             self._has_warned_of_cycle = True
-            what = f"a resume or a replaced worker would train on only a part of loader {outer.loader}"
+            what = f"after the first pass over loader {outer.loader}, a resume is refused, and a kill ends the run"
             self._run.show_notice(format_warning(what, why=CYCLE_REASON, fix=CYCLE_FIX), messages.SHOW_ONCE)
         return outer
 

@@ -215,6 +215,7 @@ class ScriptRestart:
         self._values_before_first_step: DescribedVariables = {}
         self._was_main_worker = runtime.rank == 0
         self._has_warned_of_nested_loader = False
+        self._partly_cached_loader: int | None = None  # set while a cycle over it lacks batches, until its loop ends
         self.second_loaders = SecondLoaderRestorer(self._snapshot.second_loaders if self._snapshot else (), loops)
         if (saved := self._snapshot) is not None:
             self._inherit_log_files(saved)
@@ -351,7 +352,8 @@ class ScriptRestart:
             self._mark_snapshot_outdated()
         if plan.lacks_prefetched_batch:
             self._report.add_unrestored(["one step"], "its batch was read ahead in the last epoch, so another is used")
-        self._report_cached_loaders(saved)
+        rereads_all = plan.rereads and plan.num_batches == num_rereadable and not plan.is_snapshot_outdated
+        self._check_cached_loaders(saved, rereads_all=rereads_all and not saved.num_batches)
         is_at_epoch_start = loop.is_real_training and not (saved.num_batches or plan.is_snapshot_outdated)
         if is_at_epoch_start and not self._runtime.job.batches_per_step:
             # Load the run's state first, so that it does not overwrite the snapshot's older RNG states.
@@ -405,14 +407,16 @@ class ScriptRestart:
                 self._runtime, what, why=f"the script is unchanged, but these are {OTHER_SETUP_REASON}", fix=fix
             )
 
-    def _report_cached_loaders(self, saved: SavedVariables) -> None:
+    def _check_cached_loaders(self, saved: SavedVariables, *, rereads_all: bool) -> None:
+        """``rereads_all``: True if the script gets all batches of its loop again, which fills a cycle's cache."""
         for loader in saved.cached_loaders if self._runtime.step_number else ():
-            if loader == saved.loop_id[0] and self._reason == RESUMED:
+            if loader != saved.loop_id[0]:
+                self._report.add_unrestored([f"the batches of loader {loader}"], "itertools.cycle begins anew")
+            elif not rereads_all and self._reason == RESUMED:
                 what = f"the resumed script would train on only a part of loader {loader}"
                 refuse_or_warn(self._runtime, what, why=CYCLE_REASON, fix=CYCLE_FIX)
-            else:
-                reason = CYCLE_REASON if loader == saved.loop_id[0] else "itertools.cycle begins anew"
-                self._report.add_unrestored([f"the batches of loader {loader}"], reason)
+            elif not rereads_all:
+                self._partly_cached_loader = loader
 
     @property
     def is_restored(self) -> bool:
@@ -495,6 +499,10 @@ class ScriptRestart:
             self._frozen_state.close()
 
     def end_loop(self, *, exited_early: bool) -> None:
+        loader, self._partly_cached_loader = self._partly_cached_loader, None
+        if loader is not None and not (exited_early or self._runtime.finished):  # the cycle would repeat its cache now
+            what = f"the restarted worker {self._runtime.rank} would train on only a part of loader {loader}"
+            refuse_or_warn(self._runtime, what, why=CYCLE_REASON, fix=CYCLE_FIX)
         restorer, self.restorer = self.restorer, None
         if restorer is not None:
             restorer.finish_restore_at_loop_end(exited_early=exited_early)
@@ -564,7 +572,11 @@ class ScriptRestart:
 
     @property
     def can_save_snapshot(self) -> bool:
-        """False until the script's variables are fully restored."""
+        """False until the script's variables are fully restored. Also false within a loop that ``itertools.cycle``
+        caches, since a restart must replay that loop from its first batch."""
+        loop = self._loops.loaders.outer_loop
+        if loop is not None and loop.num_batches and self._loops.loaders[loop.loader].is_cached:
+            return False
         is_restoring = self.restorer is not None and not self.restorer.is_finished
         return not is_restoring and self.states.snapshot not in (SnapshotState.PENDING, SnapshotState.MISSING)
 
