@@ -78,6 +78,26 @@ def test_woken_first_machine_fetches_finished_run_and_does_not_repeat_it(tmp_pat
         assert status(machines) == "done"
 
 
+def test_saved_files_reach_standby_and_final_ones_replace_them_on_first_machine(tmp_path: Path) -> None:
+    if why := unavailable_reason():
+        pytest.skip(why)
+    saves = "        if run.is_main and kept.steps == 2:\n"
+    saves += '            open("best.pt", "w").write("a"), open("last.pt", "w").write("a")\n'
+    script = COUNTING_SCRIPT.replace("        run.log(", f"{saves}        run.log(")
+    with start_machines(2, tmp_path) as machines:
+        machines.write("train.py", script + '    open("last.pt", "w").write(open("best.pt").read() + "b")\n')
+        machines.run()
+        machines.wait(lambda: any(machines.working_directories[1].glob("runs/*/hands/**/last.pt")), "a copy")
+        machines.lose(0)
+        machines.await_coordinator(1)
+        machines.finish()
+        machines.hosts[0].plug()
+        machines.wait(lambda: status(machines) == "done", "an answer")
+        attached = machines.paceline(0, "attach").end()
+        assert (attached.code, "warning" in attached.err) == (0, False), attached.err
+        assert [(machines.disks[0] / name).read_text() for name in ("best.pt", "last.pt")] == ["a", "ab"]
+
+
 def test_scale_without_worker_0_moves_run_back_without_losing_a_step(machines: Machines) -> None:
     machines.hosts[0].plug()
     machines.wait(lambda: status(machines) == "running", "an answer")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import linecache
+import os
 import sys
 import time
 import zlib
@@ -13,6 +14,7 @@ from functools import cache
 import msgspec
 
 from paceline.core.interpreter.stack_frames import VariableScope
+from paceline.core.process.machine_directories import as_on_this_machine
 from paceline.core.variables.fingerprints import Fingerprint
 from paceline.core.variables.timers import SavedTimer
 from paceline.core.variables.variable_changes import VariableChange
@@ -113,7 +115,10 @@ class SnapshotTimeBudget:
 
 def decode_snapshot(snapshot: bytes | memoryview) -> SavedVariables | None:
     with suppress(msgspec.DecodeError, RecursionError):
-        return msgspec.msgpack.decode(snapshot, type=SavedVariables)
+        saved = msgspec.msgpack.decode(snapshot, type=SavedVariables)
+        # After a failover, the logs are in this machine's copy of the project.
+        sizes = {path if os.path.exists(path) else as_on_this_machine(path): n for path, n in saved.log_sizes.items()}
+        return msgspec.structs.replace(saved, log_sizes=sizes)
     return None
 
 

@@ -40,11 +40,12 @@ class FileLookups(msgspec.Struct, array_like=True):
     made_directories: set[str] = set()  # the arguments of ``os.mkdir``, relative to the working directory
 
     def on_this_machine(self) -> FileLookups:
-        """Returns the lookups with this machine's paths: the rank may have moved here, as in a failover."""
+        """Returns the lookups, also under this machine's paths: the rank may have moved here, as in a failover."""
         return FileLookups(
-            set(map(as_on_this_machine, self.missing_paths)),
-            {as_on_this_machine(path): names for path, names in self.names_by_directory.items()},
-            {as_on_this_machine(path): count for path, count in self.count_by_path.items()},
+            self.missing_paths.union(map(as_on_this_machine, self.missing_paths)),
+            self.names_by_directory
+            | {as_on_this_machine(path): names for path, names in self.names_by_directory.items()},
+            self.count_by_path | {as_on_this_machine(path): count for path, count in self.count_by_path.items()},
             self.made_directories,
         )
 

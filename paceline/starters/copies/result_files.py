@@ -40,6 +40,7 @@ FETCHED_DIRECTORY = "fetched"
 STAGING_DIRECTORY = ".fetched"  # in the run's directory; it stays after a failure, so that the transfer can continue
 MAX_FILES = 100_000
 _MAX_LISTING_BYTES = 100_000_000
+_MAX_COMPARED_LOG_BYTES = 100_000_000
 _FILES_PER_HEARTBEAT = 1000
 # Entries of a run's directory, other than the replicated files, that belong to paceline.
 _RESERVED_NAMES = {AGENTS_DIRECTORY, VARIABLES_DIRECTORY, FETCHED_DIRECTORY, REPLACED_DIRECTORY, LOCK_FILE, RUN_ID_FILE}
@@ -163,7 +164,7 @@ def place_staged_files(
         target = log.locate(name)
         counted = next(iter(log.find_versions(name).values()), None)
         is_saved = name in saved_names
-        if is_saved and counted and has_mtime(str(target), counted.mtime_ns):
+        if is_saved and ((counted and has_mtime(str(target), counted.mtime_ns)) or _is_start_of(staged, target)):
             continue
         if _has_same_content(staged, target):
             if is_saved:  # else it would pass for an older version
@@ -171,7 +172,7 @@ def place_staged_files(
                     os.utime(target, ns=(staged.stat().st_mtime_ns,) * 2)
             continue
         with suppress(OSError):
-            if _make_room(name, log, files, is_saved=is_saved):
+            if _make_room(name, staged, log, files, is_saved=is_saved):
                 _move(staged, target)
                 files.placed.append(target)
                 continue
@@ -180,7 +181,7 @@ def place_staged_files(
     return files
 
 
-def _make_room(name: str, log: SavedFileLog, files: FetchedFiles, *, is_saved: bool) -> bool:
+def _make_room(name: str, staged: Path, log: SavedFileLog, files: FetchedFiles, *, is_saved: bool) -> bool:
     """True if the file may go to its path. A module may not, nor a file that would be in another run's directory. Only
     a saved file leaves the project, also by a link, and there it replaces only its own earlier version."""
     target = log.locate(name)
@@ -192,7 +193,7 @@ def _make_room(name: str, log: SavedFileLog, files: FetchedFiles, *, is_saved: b
     is_outside = name.startswith("root/") or any(map(os.path.islink, directories))
     if not os.path.lexists(target):
         return is_saved or not is_outside
-    if is_saved and target.exists() and log.is_superseded(name, target.stat().st_mtime_ns):
+    if is_saved and (_is_start_of(target, staged) or log.is_superseded(name, os.lstat(target).st_mtime_ns)):
         return True
     if is_saved and not is_outside:
         files.replaced.append(_move_aside(target, log.roots["run"] / REPLACED_DIRECTORY, name))
@@ -205,6 +206,15 @@ def _move_aside(source: Path, directory: Path, name: str) -> Path:
     target = next(path for path in paths if not os.path.lexists(path) or _has_same_content(source, path))
     _move(source, target)
     return target
+
+
+def _is_start_of(shorter: Path, longer: Path) -> bool:
+    """True if ``longer`` has the content of ``shorter`` and more, as a log that has grown."""
+    with suppress(OSError):
+        if 0 < shorter.stat().st_size < min(longer.stat().st_size, _MAX_COMPARED_LOG_BYTES):
+            with longer.open("rb") as file:
+                return (start := shorter.read_bytes()) == file.read(len(start))
+    return False
 
 
 def _has_same_content(new: Path, existing: Path) -> bool:

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from paceline.config import Job
+from paceline.core.process.machine_directories import as_on_this_machine
+from paceline.extensions.ddp.replayed_files import FileLookups
 from paceline.hosts.files.file_requests import PublishSavedFiles, encode_json
 from paceline.hosts.files.saved_file_log import SAVED_FILES_LOG
 from paceline.network.files.file_protocol import encode_listing
@@ -157,16 +159,20 @@ def test_first_machine_gets_final_files_at_their_paths_and_loses_none(first: Mac
     for name in ("last.pt", "notes.txt"):
         first.write(name, "the user's")
     first.save("best.pt", "epoch 1")
+    first.save("log.csv", "f")
+    first.write("log.csv", "fin")
     first.send_to(standby)
     standby.save("part-1.pt", "before the takeover", Writer(1, "standby"))
     standby.take_over()
     for name in ("best.pt", "last.pt", "later.pt", "module.py"):
         standby.save(name, "final")
+    standby.write("log.csv", "final")
     standby.write("notes.txt", "not the script's")
     first.fetch_from(standby, stop_ns=first.write("later.pt", "of a later run"))
     assert first.files == {
         **dict.fromkeys(("best.pt", "last.pt", "runs/a/fetched/later.pt", "runs/a/fetched/module.py"), "final"),
         **dict.fromkeys(("notes.txt", "runs/a/replaced/last.pt"), "the user's"),
+        "log.csv": "final",
         "part-1.pt": "before the takeover",
         "later.pt": "of a later run",
         "runs/a/fetched/notes.txt": "not the script's",
@@ -185,6 +191,16 @@ def test_outside_the_project_a_file_replaces_only_its_earlier_version(
     assert [path.name for path in first.fetch_from(standby).held_back] == ["own.pt"]
     texts = {path.name: path.read_text() for path in tmp_path.glob("out/*")}
     assert texts == {"best.pt": "final", "own.pt": "the user's", "new.pt": "final"}
+
+
+def test_moved_rank_finds_its_lookups_and_logs_in_copy_of_project(
+    first: Machine, standby: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for old, new in itertools.permutations((first, standby)):
+        monkeypatch.chdir(new.work)
+        lookups = FileLookups({f"{old.work}/last.pt"}, {f"{old.work}/out": set()}).on_this_machine()
+        assert [lookups.was_missing(f"{new.work}/{name}") for name in ("last.pt", "out/a", "b")] == [True, True, False]
+        assert as_on_this_machine(f"{old.work}-2/log.csv") == f"{old.work}-2/log.csv"
 
 
 @pytest.mark.parametrize("name", ["work/../x", "root/home/me/.ssh/config", "run/hands/0/hosts.json", "x", "/x"])
