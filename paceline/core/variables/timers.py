@@ -36,6 +36,14 @@ class SavedTimer(msgspec.Struct, array_like=True, frozen=True):
     age_s: float = 0.0  # the clock's reading at the snapshot minus the value then; negative for a deadline
     snapshot_s: float = 0.0  # when the snapshot was taken, by ``time.time()``
 
+    def has_moved_with_clock(self, other: SavedTimer) -> bool:
+        """Compares two starts. False for a constant, and for a setting that the user has changed."""
+        is_near = abs(self.offset_s - other.offset_s) <= max(self.setup_s, other.setup_s)
+        return is_near and self.initial_s != other.initial_s
+
+
+_LATE_TIMER = SavedTimer(-1.0, 0.0, 0.0)  # for a variable that got its first ``time.time()`` during the training
+
 
 class Timers:
     """The values that may come from a clock. A restore tells by two starts: such a value has moved with its clock."""
@@ -56,6 +64,10 @@ class Timers:
                 value_s = _to_seconds(value)
                 self._initial_by_path[path] = clock, SavedTimer(value_s, value_s - _PROCESS_START_S[clock], setup_s)
 
+    def add_late_timer(self, path: _Path) -> None:
+        if len(self._initial_by_path) < _MAX_TIMERS:
+            self._initial_by_path.setdefault(path, (_WALL_CLOCK, _LATE_TIMER))
+
     def save(self) -> dict[int, SavedTimer]:
         """Returns the timers by a checksum of their paths."""
         saved = {}
@@ -73,16 +85,20 @@ class Timers:
     def restore(self, saved: Mapping[int, SavedTimer], *, was_stopped: bool) -> None:
         """``was_stopped``: False if the run has continued since the snapshot, so that this time counts as used."""
         scopes = self._get_scopes()
+        if late := {key for key, timer in saved.items() if timer.initial_s == _LATE_TIMER.initial_s}:
+            for path, _ in iter_script_values(scopes):
+                if _checksum(path) in late:
+                    self.add_late_timer(path)
         for path, (clock, own) in self._initial_by_path.items():
-            if (first := saved.get(_checksum(path))) is None or first.initial_s == own.initial_s:
+            if (first := saved.get(key := _checksum(path))) is None:
                 continue
             owner, value = _find(scopes, path)
-            has_moved_with_clock = abs(first.offset_s - own.offset_s) <= max(first.setup_s, own.setup_s)
-            if not has_moved_with_clock or type(value) not in (float, datetime):
+            is_timer = key in late or (first.has_moved_with_clock(own) and type(value) in (float, datetime))
+            if not is_timer or path[-1] not in _read_parts(owner):
                 continue
             value_s = _CLOCKS[clock]() - first.age_s - (0 if was_stopped else time.time() - first.snapshot_s)
-            value = value_s if type(value) is float else value + timedelta(seconds=value_s - value.timestamp())
-            self._restored_values.add(value_s if type(value) is float else value.timestamp())
+            value = value + timedelta(seconds=value_s - value.timestamp()) if type(value) is datetime else value_s
+            self._restored_values.add(value.timestamp() if type(value) is datetime else value)
             if isinstance(owner, VariableScope):
                 owner.write_variable(path[-1], value)
             elif isinstance(owner, dict | list):

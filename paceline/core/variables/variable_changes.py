@@ -190,7 +190,9 @@ class VariableTracker:
                 for path, old, new in value_nodes.diff_values(key, before, now, seen):
                     if _is_model_tensor(old, model_tensor_ids) and _is_same_object(old, new):
                         continue  # only its index has changed, since an optimizer was wrapped
-                    if not (self.timers.is_restored(new) or (is_timestamp(new) and old is not MISSING)) and not (
+                    if is_timestamp(new) and old is not MISSING:
+                        self.timers.add_late_timer(path)
+                    elif not self.timers.is_restored(new) and not (
                         isinstance(new, ValueNode) and new.kind in (value_nodes.IGNORED, value_nodes.CYCLE)
                     ):
                         yield path, old, new
