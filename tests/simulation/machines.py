@@ -233,7 +233,9 @@ class Machines:
     def _can_take_over(self, me: int) -> bool:
         table = self.memberships[me].table
         num_workers = sum(member.num_workers for member in table.members if member.id in self.agents)
-        return self.agents[me].checkpoint_samples != NO_CHECKPOINT and num_workers >= table.min_workers
+        return (
+            self.agents[me].outgoing_heartbeat.checkpoint_samples != NO_CHECKPOINT and num_workers >= table.min_workers
+        )
 
     def _lists(self, me: int, other: int) -> bool:
         member = self.memberships[me].find_member(other)

@@ -108,18 +108,37 @@ def single_cut_link_keeps_coordinator(kind: Kind) -> None:
 
 def only_latest_copy_is_resumed(kind: Kind) -> None:
     for world in at_every_heartbeat(kind, lambda world: world.cut(0, 1)):
+        world.lose(0)  # so 1 never hears that it has been replaced
+        world.agents[1].checkpoint_samples = world.agents[2].checkpoint_samples + 1
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        assert (world.leaders, world.takeovers) == ([1], 1)
+
+
+def replaced_standby_gives_up_its_copy(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.cut(1)):
+        world.cuts = {frozenset((1, 2))}
+        world.run(HOST_TIMEOUT_TICKS)
+        assert (world.leaders, world.memberships[0].table.standby) == ([0], 2)
+        world.lose(0)
+        world.run(2 * HOST_TIMEOUT_TICKS)
+        assert world.leaders == [2]
+
+
+def copy_counts_again_once_new_standby_is_lost(kind: Kind) -> None:
+    for world in at_every_heartbeat(kind, lambda world: world.cut(0, 1)):
         world.cuts.clear()
+        world.run(HOST_TIMEOUT_TICKS)
+        world.lose(2)
         world.run(HOST_TIMEOUT_TICKS)
         world.lose(0)
         world.run(2 * HOST_TIMEOUT_TICKS)
-        assert (world.leaders, world.takeovers) == ([2], 1)  # it has stayed the standby, so 1 has an older copy
+        assert world.leaders == [1]
 
 
 def standby_wins_over_former_standby_with_equal_copy(kind: Kind) -> None:
     for world in at_every_heartbeat(kind, lambda world: world.cut(0, 1)):
-        world.cuts.clear()
-        world.run(HOST_TIMEOUT_TICKS)
         world.lose(0)
+        world.agents[1].standby = 2  # it has heard of its successor, but not of that machine's copy
         world.agents[1].checkpoint_samples = world.agents[2].checkpoint_samples
         world.run(2 * HOST_TIMEOUT_TICKS)
         assert (world.leaders, world.takeovers) == ([2], 1)
@@ -212,6 +231,8 @@ CLAIMS = [
     short_outages_of_busy_host_do_not_add_up,
     single_cut_link_keeps_coordinator,
     only_latest_copy_is_resumed,
+    replaced_standby_gives_up_its_copy,
+    copy_counts_again_once_new_standby_is_lost,
     standby_wins_over_former_standby_with_equal_copy,
     rebooted_host_rejoins,
     partition_below_min_workers_waits,
@@ -238,6 +259,7 @@ MUTANTS = {
         "False, -host",
         standby_wins_over_former_standby_with_equal_copy,
     ),
+    "keeps a replaced copy": (" or is_replaced:", ":", replaced_standby_gives_up_its_copy),
     "needs no copy": ("local_samples != NO_CHECKPOINT and ", "", agent_without_copy_eventually_exits),
     "the newer term wins": ("return heartbeat.trained_samples, -", "return 0, ", partition_with_more_samples_wins),
     "the winner keeps its term": (

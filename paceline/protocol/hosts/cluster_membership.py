@@ -221,7 +221,7 @@ class ClusterMembership:
 
     def _set_table(self, table: MemberTable) -> None:
         self.table = table
-        self.election.is_standby = table.standby == self.report.id
+        self.election.standby = table.standby
         self._workers_by_host.update({member.id: member.num_workers for member in table.members})
 
 

@@ -13,6 +13,8 @@ in office. Time is counted in ticks, so a machine that sleeps sees no time pass.
 5. If a coordinator ends while its machine runs, the run ends: no agent takes over. A machine that shuts down is lost.
 6. A machine counts as lost at once if its agent announces that it is leaving, after a short timeout if its kernel does
    not respond, and after a long timeout if only its heartbeats are missing, since it may just be busy.
+7. An agent gives up its checkpoint while its leader's last heartbeat names another standby that has one. A former
+   standby may be unable to reach the new one, so both would take over.
 
 No majority is needed: two machines cannot tell a dead peer from a cut cable, so each network partition keeps training.
 """
@@ -64,6 +66,7 @@ class ElectionHeartbeat(msgspec.Struct, frozen=True, array_like=True):
     has_ended: bool  # True once the sender's coordinator has ended the run
     is_leaving: bool = False  # True in the last heartbeat of an agent that exits while the run continues
     is_standby: bool = False
+    ready_standby: NonNegativeInt | None = None  # the standby, once it has told the sender that it could take over
 
 
 class LeaderElection:
@@ -90,7 +93,8 @@ class LeaderElection:
         self.checkpoint_samples = 0 if is_leader else NO_CHECKPOINT
         # False while another coordinator has locked this machine's checkpoint; the caller sets it.
         self.is_checkpoint_unlocked = True
-        self.is_standby = False  # the caller sets it
+        self.standby: int | None = None  # the caller sets it
+        self._leaders_ready_standby: int | None = None  # as the last heartbeat of this machine's leader has named it
         self.stop_requested = False
         self._has_run_ended = False
         self._has_given_up = False
@@ -114,7 +118,8 @@ class LeaderElection:
             self.stop_requested,
             self._has_run_ended,
             self._has_given_up and not self._has_run_ended,
-            self.is_standby,
+            self.standby == self._local_host_index,
+            self._ready_standby,
         )
 
     @property
@@ -286,6 +291,7 @@ class LeaderElection:
             self.term = heartbeat.term
             self.trained_samples = heartbeat.trained_samples
             self.has_seen_leader = True
+            self._leaders_ready_standby = heartbeat.ready_standby
 
     def _should_take_over(self) -> bool:
         local_samples = self._takeover_checkpoint_samples
@@ -302,8 +308,15 @@ class LeaderElection:
         ) >= (self._min_workers or 0)
 
     @property
+    def _ready_standby(self) -> int | None:
+        heartbeat = None if self.standby is None else self._last_heartbeat_by_host.get(self.standby)
+        is_ready = heartbeat is not None and heartbeat.is_standby and heartbeat.checkpoint_samples != NO_CHECKPOINT
+        return self.standby if is_ready else None
+
+    @property
     def _takeover_checkpoint_samples(self) -> int:
-        if self._min_workers is None or not self.is_checkpoint_unlocked:
+        is_replaced = self._leaders_ready_standby not in (None, self._local_host_index)
+        if self._min_workers is None or not self.is_checkpoint_unlocked or is_replaced:
             return NO_CHECKPOINT
         return (
             self.checkpoint_samples
