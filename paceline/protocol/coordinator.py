@@ -64,6 +64,7 @@ class _WorkerStatus:
     script_finished: bool = False  # the user's script has ended
     process_exited: bool = False  # the worker's process has ended, and will not be replaced
     is_permanently_lost: bool = False  # the worker has died, and will not be replaced
+    is_killed: bool = False  # its machine has reported that a signal has ended the current process
     consecutive_deaths: int = 0  # how many times in a row the worker's process has died without finishing a step
     num_nonfinite_restarts: int = 0  # how many times the worker was replaced because of its NaN or infinite gradients
     num_step_reports: int = 0  # how many times the worker's current process has reported finished steps
@@ -194,6 +195,7 @@ class Coordinator:
                 return self._on_host_change(event)
             case messages.RemoteWorkerKilled(rank=rank, failure=failure) if rank in self._workers:
                 self._workers[rank].failure = self._workers[rank].failure or failure
+                self._workers[rank].is_killed = True
             case messages.Interrupt() if not self._is_interrupt_requested:
                 self._is_interrupt_requested = True
                 self.was_interrupted = self.stop_reason == messages.INTERRUPTED or not all(
@@ -327,7 +329,8 @@ class Coordinator:
             return []
         if failure.required_options and not any(each.has_made_progress for each in self._workers.values()):
             return self._fail_run("worker", rank, failure)  # the run starts again with these options, on all machines
-        if self._is_expendable(rank) or failure.error_class == "NotBack":
+        is_killed = worker.is_killed and failure.error_class == "WorkersLost"  # it is replaced, as on this machine
+        if (self._is_expendable(rank) and not is_killed) or failure.error_class == "NotBack":
             worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
         elif failure.error_class == _DIFFERENT_INPUTS:
             if not (self.can_remove_machines and rank):
@@ -379,6 +382,7 @@ class Coordinator:
             outcome = _OUTCOME_BY_ERROR_CLASS.get(error_class, "another takes its place")
             failure = worker.failure or death
             worker.failure = None
+            worker.is_killed = False
             worker.is_moving = bool(worker.move_reason) and failure.error_class == "WorkersLost"
             if worker.is_moving:  # the proxy may have reported the end of its link first
                 failure = messages.ProcessFailed("WorkersLost", worker.move_reason)

@@ -45,6 +45,10 @@ with open(f"{board}/starts", "a") as file:
 assert open("data.txt").read() == "new"
 if os.path.exists(f"{board}/broken-{machine}"):
     import a_package_that_this_machine_lacks
+if machine == "1" and os.path.exists(f"{board}/kills"):  # which has the number of starts that are killed
+    with open(f"{board}/starts") as starts, open(f"{board}/kills") as kills:
+        if starts.read().count("1") <= int(kills.read()):
+            os.kill(os.getpid(), 9)
 """
 # Learns y = 3x in one epoch, whose rate falls to 0. Machine 1 takes twice as long for a sample.
 UNEQUAL_SCRIPT = """
@@ -234,6 +238,21 @@ def test_failing_script_costs_only_the_joined_machine_which_may_try_again(start:
     machines.await_steps(0, 1)
     (machines.shared_directory / "end").touch()
     assert (running.end().code, joined.end().code, starts(machines)) == (0, 0, "011")
+
+
+@pytest.mark.parametrize("kills", [1, 9])
+def test_worker_that_is_killed_while_loading_is_replaced_within_restarts(start: Start, kills: int) -> None:
+    machines = start(2, [1])
+    running = run_open(machines, "--restarts", "1")
+    (machines.shared_directory / "kills").write_text(str(kills))
+    machines.await_steps(0)
+    joined = join(machines, 1)
+    if kills == 1:
+        machines.await_steps(0, 1)
+    else:
+        assert "was killed by SIGKILL" in joined.end().err
+    (machines.shared_directory / "end").touch()
+    assert (running.end().code, starts(machines)) == (0, "011")
 
 
 @pytest.mark.slow

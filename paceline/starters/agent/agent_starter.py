@@ -104,6 +104,8 @@ class AgentStarter:
             starting_ranks,
             lambda rank: self._forget(ProcessId("worker", rank)),
             self._start_moved_rank,
+            # A fixed rank's move and its last kill count against --restarts too, and must not end the run.
+            max_kills=job.restarts - 2 if job.is_ddp_script else job.restarts,
         )
         self._tuner.begin(job, table.min_workers, is_new_on_two_hosts=resume is None and len(self._starting_hosts) == 2)
         self._move_gate = MoveGate(job, self._cluster, self._ranks, self._tuner, self._prepare_machine)
@@ -309,7 +311,7 @@ class AgentStarter:
             )
             has_failed = not self._tuner.is_restarting and (exited.exit_code or not self._job.is_ddp_script)
             if process.role == "worker" and has_failed:
-                self._ranks.on_failure(process.rank)
+                (self._ranks.on_kill if exited.kill else self._ranks.on_failure)(process.rank)
 
     def _save_hosts(self, directory: Path) -> None:
         """Lets ``paceline resume`` continue on the current machines."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -17,7 +18,8 @@ RESTART_DELAY_S = 2.0  # pause before a worker or a machine's agent is started a
 
 
 class RankTracker:
-    """``starting_ranks``: those with which training begins. ``forget`` and ``start`` act on a rank's process."""
+    """``starting_ranks``: those with which training begins. ``forget`` and ``start`` act on a rank's process.
+    ``max_kills``: how often a signal may end a worker that has not trained yet, before its machine is removed."""
 
     def __init__(
         self,
@@ -25,7 +27,10 @@ class RankTracker:
         starting_ranks: Collection[int],
         forget: Callable[[int], None],
         start: Callable[[int], None],
+        max_kills: int,
     ) -> None:
+        self._max_kills = max_kills
+        self._num_kills_by_host = Counter[int]()
         self._cluster = cluster
         self._forget = forget
         self._start = start
@@ -75,6 +80,16 @@ class RankTracker:
         if (owner := self.member_by_rank.get(rank)) is not None and owner.id != self._cluster.table.leader.id:
             self._untrained_ranks.discard(rank)
             self._cluster.send(RemoveMember(owner.id))
+
+    def on_kill(self, rank: int) -> None:
+        """Like ``on_failure``, but only after several kills: one says nothing about the script or the machine."""
+        if rank in self._untrained_ranks:
+            host = self.member_by_rank[rank].id
+            self._num_kills_by_host[host] += 1
+            if self._num_kills_by_host[host] > self._max_kills:
+                self.on_failure(rank)
+            else:  # the launcher has dropped the rank if it heard of the kill too late
+                self._unconfirmed_ranks.add(rank)
 
     def on_failure(self, rank: int) -> bool:
         """Removes the rank's machine if it is a newcomer, and returns True then."""
