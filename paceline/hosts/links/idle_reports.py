@@ -55,12 +55,17 @@ def _report_idle_time(link: Link, channel: ProxyChannel) -> None:
     transfers = TransferDetector()
     pause = threading.Event()
     channel.speed_meter.add_link(link, sender=link.settings.identity.rank, receiver=None)
+    last_wait_s = time.monotonic()
     with suppress(LinkEndedError):
         while not (pause.wait(_POLL_INTERVAL_S) or channel.finished or link.end_reason):
             idle_s = idle.update(time.monotonic(), measure_activity(PROC, os.getpid()), is_exempt=channel.is_in_call)
-            if idle_s >= _POLL_INTERVAL_S:
-                link.send(IdleReport(idle_s))
-            if (is_transferring := transfers.poll() > 0) or idle.was_active:
+            is_transferring = transfers.poll() > 0
+            if is_transferring or channel.is_in_call:
+                last_wait_s = time.monotonic()
+            batch_s = max(time.monotonic() - max(channel.batch_start_s, last_wait_s), 0.0)
+            if max(idle_s, batch_s) >= _POLL_INTERVAL_S:
+                link.send(IdleReport(idle_s, batch_s))
+            if is_transferring or idle.was_active:
                 link.send(ActivityReport(is_transferring))
             if (report := channel.speed_meter.take_report()) is not None:
                 link.send(SpeedMeasured(report))

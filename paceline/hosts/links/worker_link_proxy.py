@@ -201,6 +201,7 @@ class WorkerConnection:
                 self.link.send(remote_messages.StopRequested())
 
     def _receive_message(self, message_type: type[_MessageT]) -> _MessageT:
+        awaited_since_s = time.monotonic()
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER):
             while True:
                 self.forward_stop_request()
@@ -216,10 +217,11 @@ class WorkerConnection:
                         os.write(1, data)  # the proxy's stdout is the worker's log
                     case PeerMessage(message=remote_messages.PartOffered() | remote_messages.PartChunk() as message):
                         self.on_part_message(message)
-                    case PeerMessage(message=remote_messages.IdleReport(idle_s=idle_s)):
-                        if idle_s >= self._hang_timeout_s and self._run_state.is_blocking_other_workers(self.rank):
-                            why = f"it made no progress for {idle_s:.0f} s while other workers waited for it"
-                            raise self.kill_and_make_lost_error(why)
+                    case PeerMessage(message=remote_messages.IdleReport() as report):
+                        if self._run_state.is_blocking_other_workers(self.rank):
+                            self._raise_if_stuck(report, time.monotonic() - awaited_since_s)
+                        else:
+                            awaited_since_s = time.monotonic()
                     case PeerMessage(message=remote_messages.SigtermReceived(may_restart=may_restart)):
                         if may_restart and self._run_state.has_unreplaced_worker:
                             raise self.kill_and_make_lost_error(
@@ -235,6 +237,16 @@ class WorkerConnection:
                         raise self.kill_and_make_lost_error(
                             (self._disconnect_reason + reason).replace(str(self.link.peer), "it")
                         )
+
+    def _raise_if_stuck(self, report: remote_messages.IdleReport, awaited_s: float) -> None:
+        """Applies the rules of ``core/launcher/watchdog.py`` to a worker that others have awaited for ``awaited_s``."""
+        if report.idle_s >= self._hang_timeout_s:
+            why = f"it made no progress for {report.idle_s:.0f} s while other workers waited for it"
+            raise self.kill_and_make_lost_error(why)
+        busy_s = min(report.batch_s, awaited_s)
+        if busy_s >= max(self._hang_timeout_s, 2 * max(self._run_state.longest_step_ns) / 1e9):
+            why = f"it has not finished a step for {busy_s:.0f} s while others wait for it (--hang-timeout)"
+            raise self.kill_and_make_lost_error(why)
 
     def wait_for_kill_report(self) -> None:
         """Gives the agent that has started a dead worker a moment to tell the launcher how it has ended."""
