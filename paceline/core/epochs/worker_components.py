@@ -11,6 +11,7 @@ from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.periods.period_flush import LocalStepFlusher
 from paceline.core.exchange.synchronizer import StepResult
+from paceline.core.memory.overflow_memory import OverflowMemory
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.schedule_position import RunSchedule
 from paceline.core.process.process_context import ProcessContext
@@ -65,8 +66,16 @@ class WorkerComponents:
         self.batch_gradients = BatchGradients(context, self.dist_optimizers) if context.job.batches_per_step else None
         self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)
         self.schedule = RunSchedule(context, self.loaders, self.leases, self.reconciler.commit_all_data_positions)
+        self.overflow = OverflowMemory(context.run_state.overflow_segment_ids, collectives.request_memory)
         self.stored_variables = VariableSnapshotStore(
-            context, self.fast_forward, self.progress, self.reconciler, self.leases, self.loaders, self.restart_recorder
+            context,
+            self.fast_forward,
+            self.progress,
+            self.reconciler,
+            self.leases,
+            self.loaders,
+            self.restart_recorder,
+            self.overflow,
         )
         self.checkpointer = WorkerCheckpointer(
             context,

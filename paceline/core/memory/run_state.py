@@ -183,6 +183,8 @@ class RunState(TrackedRunState):
     is_kill_reported = _shared_array_field()  # 1: the launcher knows which signal has ended that worker
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
+    # For ``overflow_memory.py``: each rank's history, then its part of even collectives, then that of odd ones.
+    overflow_segment_ids = _shared_array_field(lambda workers, _: 3 * workers)
     answered_snapshot_steps = _shared_array_field()  # the last ``requested_snapshot_step`` that this rank has passed
     last_chunk_rounds = _shared_array_field()  # the last round that this rank has finished (``chunked_allreduce.py``)
     stop_positions = _shared_array_field()  # 1 + the position at which the worker waits to stop (``stop_agreement.py``)
@@ -194,6 +196,7 @@ class RunState(TrackedRunState):
 
     # 1 once the launcher no longer expects a checkpoint from the workers that it has asked to stop
     stop_overdue = _shared_array_field(1)
+    last_numbered_loop_barrier = _shared_array_field(1)  # a collective call's number (``core/epochs/loop_barrier.py``)
     leftover_step = _shared_array_field(6)  # the latest step after a loop (``core/epochs/leftover_barrier.py``)
     # The codec that ``--codec auto`` wants for the hosts' all-reduce: 1 + its index in CODECS; 0 for the job's.
     requested_codec = _shared_array_field(1)

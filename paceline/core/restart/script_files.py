@@ -48,6 +48,7 @@ def install_file_tracker(context: ProcessContext) -> None:
     current_tracker = ScriptFileTracker(context.directory)
     stored = variable_files.read_snapshot(variable_files.snapshot_path(context.directory, context.rank))
     has_trained = any(context.run_state.loader_trained) or any(context.run_state.data_positions)
+    has_trained |= any(context.run_state.overflow_segment_ids)  # the disk is full, so there may be no file
     saved = decode_snapshot(stored[1]) if stored else None
     if stored or context.resume_checkpoint is not None or has_trained:
         current_tracker.start_write_protection(saved)

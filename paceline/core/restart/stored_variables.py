@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
+from paceline.core.memory.overflow_memory import OverflowMemory
 from paceline.core.positions.data_position import (
     epoch_from_epoch_id,
     loader_from_epoch_id,
@@ -96,7 +97,9 @@ class VariableSnapshotStore:
         leases: Mapping[int, WorkerLeases],
         loaders: LoaderTable,
         recorder: RestartRecorder,
+        overflow: OverflowMemory,
     ) -> None:
+        self._overflow = overflow  # has a rank's history, at the index of that rank, while the disk is full
         self._context = context
         self._run_state = context.run_state
         self._rank = context.rank
@@ -173,39 +176,52 @@ class VariableSnapshotStore:
             variable_files.write_snapshot(self._snapshot_path, header, snapshot)
         except OSError as error:
             variable_files.remove_snapshot(self._snapshot_path)  # an older snapshot could be mistaken for the latest
-            if not self._has_warned_of_write_error:
-                what = f"the script's variables cannot be saved: {error.strerror}"
-                fix = f"make room in {self._context.directory}"
-                self._context.channel.send(
-                    messages.UserNotice(format_warning(what, why="a restarted worker needs them", fix=fix))
-                )
-            self._has_warned_of_write_error = True
+            what = f"the script's variables cannot be saved: {error.strerror}"
+            self._warn_of_write_error(what, why="a restarted worker needs them")
+
+    def _warn_of_write_error(self, what: str, *, why: str) -> None:
+        if not self._has_warned_of_write_error:
+            warning = format_warning(what, why=why, fix=f"make room in {self._context.directory}")
+            self._context.channel.send(messages.UserNotice(warning, messages.SHOW_ONCE))
+        self._has_warned_of_write_error = True
 
     def replace_history(self, data: bytes) -> None:
-        """Stores an unchanged script's history, which takes the place of a snapshot. Raises HostError."""
+        """Stores an unchanged script's history, which takes the place of a snapshot."""
+        self._close_history_file()  # an open file cannot be replaced on all systems
         try:
             header = SnapshotHeader(len(data), self._progress.step_number, 0, 0)
-            if self._history_fd >= 0:  # an open file cannot be replaced on all systems
-                os.close(self._history_fd)
-                self._history_fd = -1
             variable_files.write_snapshot(self._snapshot_path, header, data)
             self._history_fd = open_file(self._snapshot_path, os.O_WRONLY)
-            self._history_bytes = len(data)
         except OSError as error:
-            raise self.history_storage_error(error) from None
+            self._move_history_to_memory(data, error)
+        else:
+            self._history_bytes = len(data)
+            self._overflow.discard(self._rank)
 
     def append_history(self, data: bytes) -> None:
+        if self._rank in self._overflow:
+            self._overflow.append(self._rank, data)
+            return
         try:
             variable_files.append_to_snapshot(self._history_fd, self._history_bytes, data)
+            self._history_bytes += len(data)
         except OSError as error:
-            raise self.history_storage_error(error) from None
-        self._history_bytes += len(data)
+            if (stored := variable_files.read_snapshot(self._snapshot_path)) is None:
+                raise HostError(f"{self._snapshot_path} can be neither written nor read: {error.strerror}") from None
+            self._move_history_to_memory(bytes(stored[1]) + data, error)
 
-    def history_storage_error(self, error: OSError) -> HostError:
-        return HostError(
-            f"worker {self._rank} cannot store its collectives and steps: {error.strerror}",
-            fix=f"make room in {self._context.directory}",
-        )
+    def _move_history_to_memory(self, data: bytes, error: OSError) -> None:
+        """The next ``replace_history`` tries the disk again."""
+        self._overflow.write(self._rank, data)
+        self._close_history_file()
+        variable_files.remove_snapshot(self._snapshot_path)  # a resume would take it for the whole history
+        what = f"the run's directory cannot be written: {error.strerror}"
+        self._warn_of_write_error(what, why="training continues, but no checkpoint can be saved")
+
+    def _close_history_file(self) -> None:
+        if self._history_fd >= 0:
+            os.close(self._history_fd)
+            self._history_fd = -1
 
     def snapshot_bytes_for_checkpoint(self, new_snapshot: tuple[int, memoryview] | None) -> bytes | memoryview:
         """Returns the content of this worker's snapshot file. ``new_snapshot``: (loader, snapshot) to save first."""
@@ -213,11 +229,16 @@ class VariableSnapshotStore:
             self.replace_history(bytes(new_snapshot[1]))
         elif new_snapshot is not None:
             self.save_variables(*new_snapshot)
+        if self._rank in self._overflow and self._context.job.save_variables:
+            data = self._overflow.read(self._rank)
+            return variable_files.encode_header(SnapshotHeader(len(data), self._progress.step_number, 0, 0)) + data
         return variable_files.map_snapshot_file(self._snapshot_path) if self._context.job.save_variables else b""
 
     def load_variables(self, rank: int) -> bytes:
         if rank == self._rank and self.restart_reason == ADDED:
             variable_files.remove_snapshot(self._snapshot_path)  # the file is from an earlier worker with this rank
+        if rank < self._run_state.max_workers and rank in self._overflow:
+            return self._overflow.read(rank)
         stored = variable_files.read_snapshot(variable_files.snapshot_path(self._context.directory, rank))
         if stored is None:
             return b""

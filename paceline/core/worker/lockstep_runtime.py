@@ -20,6 +20,7 @@ from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
 from paceline.core.worker.read_barrier import ReadBarrier
 from paceline.core.worker.runtime_steps import RuntimeSteps
+from paceline.errors import HostError
 from paceline.protocol.lockstep import RankCalls, RankGoneError, check_all_arrived
 from paceline.protocol.sync_steps import EXITED, Waiting
 from paceline.system.file_io import open_file, read_at, write_at
@@ -86,18 +87,25 @@ class LockstepRuntime:
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         run_state = self._run_state
         arrivals = self._run_state.num_all_gathers
+        overflow = self._components.overflow
+        first = (1 + call_id % 2) * run_state.max_workers
         try:
             fds = self._part_fds[call_id % 2]
             if arrivals[self._rank] <= call_id:
-                _write_part(fds[self._rank], data)
+                try:
+                    _write_part(fds[self._rank], data)
+                    overflow.discard(first + self._rank)
+                except OSError:  # the disk is full
+                    overflow.write(first + self._rank, data)
                 arrivals[self._rank] = call_id + 1
                 run_state.notify(self._rank)
             run_state.wait_until(lambda: check_all_arrived(call_id + 1, arrivals, run_state))
-            return [_read_part(fd) for fd in fds]
+            return [overflow.read(i) if i in overflow else _read_part(fd) for i, fd in enumerate(fds, first)]
         except RankGoneError as error:
             self.stop_without_rank(error)
         except OSError as error:
-            raise self._components.stored_variables.history_storage_error(error) from None
+            fix = f"make room in {self._components.context.directory}"
+            raise HostError(f"worker {self._rank} cannot store its collectives: {error.strerror}", fix=fix) from None
 
     def share_secrets(self, index: int, data: bytes) -> bytes:
         run_state = self._run_state
