@@ -114,7 +114,7 @@ def only_latest_copy_is_resumed(kind: Kind) -> None:
         assert (world.leaders, world.takeovers) == ([1], 1)
 
 
-def replaced_standby_gives_up_its_copy(kind: Kind) -> None:
+def replaced_standby_does_not_take_over(kind: Kind) -> None:
     for world in at_every_heartbeat(kind, lambda world: world.cut(1)):
         world.cuts = {frozenset((1, 2))}
         world.run(HOST_TIMEOUT_TICKS)
@@ -231,7 +231,7 @@ CLAIMS = [
     short_outages_of_busy_host_do_not_add_up,
     single_cut_link_keeps_coordinator,
     only_latest_copy_is_resumed,
-    replaced_standby_gives_up_its_copy,
+    replaced_standby_does_not_take_over,
     copy_counts_again_once_new_standby_is_lost,
     standby_wins_over_former_standby_with_equal_copy,
     rebooted_host_rejoins,
@@ -259,7 +259,7 @@ MUTANTS = {
         "False, -host",
         standby_wins_over_former_standby_with_equal_copy,
     ),
-    "keeps a replaced copy": (" or is_replaced:", ":", replaced_standby_gives_up_its_copy),
+    "keeps a replaced copy": (" or is_replaced:", ":", replaced_standby_does_not_take_over),
     "needs no copy": ("local_samples != NO_CHECKPOINT and ", "", agent_without_copy_eventually_exits),
     "the newer term wins": ("return heartbeat.trained_samples, -", "return 0, ", partition_with_more_samples_wins),
     "the winner keeps its term": (

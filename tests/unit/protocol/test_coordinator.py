@@ -520,7 +520,7 @@ def test_new_worker_failure_gives_one_warning(error_class: str, has_joined: bool
     assert coordinator.desired_num_workers == 2
 
 
-def test_killed_new_worker_is_replaced_until_its_restarts_are_used_up() -> None:
+def test_killed_new_worker_is_replaced_until_restarts_are_used_up() -> None:
     lost = messages.ProcessFailed("WorkersLost", "killed")
     death = messages.RemoteWorkerKilled(4, lost), MessageReceived("worker", 4, lost), died(4, 1)
     coordinator = Coordinator(2, 0, restarts=1)
