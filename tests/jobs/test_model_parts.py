@@ -1,6 +1,5 @@
 """A model of several owners is used after its training: each owner's part is kept, and found again or refused."""
 
-import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -16,7 +15,6 @@ from paceline.extensions.columns.party import PartyTrainer
 from paceline.extensions.columns.party_channels import LocalSocketTransport
 from paceline.extensions.columns.party_endpoints import PartyEndpoint
 from paceline.extensions.columns.party_process import PartyProcess
-from paceline.extensions.columns.submodel_files import SubmodelFileStore, delete_long_unused_files
 from paceline.run import weight_files
 from paceline.run.session import Run
 from tests.support.jobs.driver import run_job
@@ -137,15 +135,3 @@ def test_weights_without_part_id_load_with_notice(
 
     run_job(load, workers=1, parties={"weather": party_process(tmp_path / "office")})
     assert notices == ["the weights do not tell which part of weather belongs to them, so weather stays as it is"]
-
-
-def test_part_unused_for_a_year_is_deleted(tmp_path: Path) -> None:
-    parts = SubmodelFileStore(tmp_path / "parts", b"secret")
-    marks = [parts.save("run", {"weight": torch.full((2,), value)}) for value in (1.0, 2.0, 3.0)]
-    for path in tmp_path.glob("parts/*"):
-        os.utime(path, (0, 0))
-    parts.load(marks[0])
-    parts.save("run", {"weight": torch.full((2,), 2.0)})
-    delete_long_unused_files(tmp_path)
-    left = [path.stem.removeprefix("run-") for path in tmp_path.glob("parts/*")]
-    assert sorted(left) == sorted(mark.hex() for mark in marks[:2])

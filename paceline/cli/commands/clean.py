@@ -57,6 +57,7 @@ def clean(arguments: Sequence[str], flags: Flags) -> int:
     local = [leftovers.inspect_directory(path, path) for path in runs] + leftovers.find_copies("*@*")
     found = {_HERE: [Leftover(**each) for each in leftovers.add_only_copies(local)]}
     found[_HERE] += _find_local_checkpoint_parts(runs_root_directory(flags))
+    found[_HERE] += _find_submodels(runs_root_directory(flags))
     found |= _ask_hosts(hosts, list(runs))
     if "yes" in flags:
         found = {host: [*map(_keep_only_copies, listed)] for host, listed in found.items()}
@@ -87,6 +88,14 @@ def _find_local_checkpoint_parts(runs_directory: Path) -> list[Leftover]:
     """Returns the checkpoint files that workers of torchrun or Ray have left on this machine."""
     paths = sorted(runs_directory.resolve().glob(f"{NODE_PARTS_DIRECTORY}/*/"))
     return [Leftover(**leftovers.inspect_directory(str(path))) for path in paths]
+
+
+def _find_submodels(runs_directory: Path) -> list[Leftover]:
+    """Returns the sub-models that this machine has trained on its own tables, in other data owners' runs."""
+    return [
+        Leftover(**leftovers.inspect_directory(str(path)) | {"only_copies": sorted(map(str, path.iterdir()))})
+        for path in sorted(runs_directory.resolve().glob("joined/*/parts/"))
+    ]
 
 
 def decide_what_to_keep(
@@ -202,6 +211,8 @@ def _describe_content(leftover: Leftover, host: str, runs: Mapping[str, RunDirec
         return f"run, {runs[leftover.run].status}"
     if host == _HERE and os.path.basename(leftover.path) == copy_name():
         return "cache of the files that other machines have written"
+    if host == _HERE and Path(leftover.path).match("joined/*/parts"):
+        return "sub-models of a data owner"
     is_copy = host != _HERE or "@" in os.path.basename(leftover.path)
     return "copy, with the runs and results in it" if is_copy else "a worker's state"
 

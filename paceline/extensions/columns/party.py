@@ -33,7 +33,7 @@ from paceline.extensions.columns.key_join import Keys
 from paceline.extensions.columns.owner_secret import SecretRowPermutation
 from paceline.extensions.columns.party_state import PartyStateStore
 from paceline.extensions.columns.private_set_intersection import PsiServer, bytes_as_tensor
-from paceline.extensions.columns.submodel_files import SubmodelFileStore, delete_long_unused_files
+from paceline.extensions.columns.submodel_files import SubmodelFileStore
 from paceline.network import tensor_commands
 from paceline.network.tensor_channel import TensorHeader
 from paceline.network.tensor_commands import weighted_mean_gradients
@@ -111,7 +111,6 @@ class PartyTrainer:
         self._launch_token = welcome.launch_token
         self._state_store = PartyStateStore(self._state_directory, welcome.run_name)
         if self.is_private:
-            delete_long_unused_files(self._state_directory)
             self._row_permutation = SecretRowPermutation(len(self._submodel.keys), self._owner_secret, welcome.run_name)
         self._reported_step_by_worker = dict.fromkeys(range(len(welcome.worker_ports)), -1)
         if (latest := self._state_store.load_latest()) is not None and latest[1]["launch"] == welcome.launch_token:

@@ -2,7 +2,7 @@
 
 The run's weights file does not contain the sub-model's parameters, only the ID of their safetensors file (a keyed hash
 of the content). Each file is named after the run and the ID. The data owner cannot tell which of its files are still
-needed, so it deletes only those that have been unused for a year.
+needed, so only ``paceline clean`` deletes them.
 """
 
 from __future__ import annotations
@@ -11,9 +11,7 @@ import hashlib
 import math
 import os
 import re
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,7 +27,6 @@ from paceline.network.tensor_bytes import as_bytes
 from paceline.system.file_io import replace_file
 
 FILE_ID_BYTES = 16
-_UNUSED_FILE_RETENTION_S = 365 * 24 * 3600
 
 
 class SubmodelFileStore:
@@ -57,8 +54,7 @@ class SubmodelFileStore:
         for fragment in fragments:
             hasher.update(fragment)
         file_id = hasher.digest()
-        if (existing_path := self._find_file(file_id)) is not None:
-            os.utime(existing_path)  # marks the file as used now, so that ``delete_long_unused_files`` keeps it
+        if self._find_file(file_id) is not None:
             return file_id
         path = self.directory / f"{re.sub(r'[^A-Za-z0-9_-]', '_', run_name)[:100]}-{file_id.hex()}.safetensors"
         temporary_path = path.with_suffix(f".{os.getpid()}.part")
@@ -82,7 +78,6 @@ class SubmodelFileStore:
                 fix="run paceline join in the same directory as in training, or train the model again",
             )
         try:
-            os.utime(path)  # marks the file as used now, so that ``delete_long_unused_files`` keeps it
             tensors = safetensors.parse_tensors(path.name, memoryview(path.read_bytes()))
             return SavedSubmodel(tensors, read_feature_scalings(path).get("", []))
         except (OSError, safetensors.InvalidFileError) as error:
@@ -92,14 +87,6 @@ class SubmodelFileStore:
         return (
             next(self.directory.glob(f"*-{file_id.hex()}.safetensors"), None) if len(file_id) == FILE_ID_BYTES else None
         )
-
-
-def delete_long_unused_files(directory: Path) -> None:
-    """Deletes the parameter files and training states in ``directory`` that no run has used for a year."""
-    for path in directory.glob("*/*"):
-        with suppress(FileNotFoundError):  # another process may have deleted the file already
-            if path.stat().st_mtime < time.time() - _UNUSED_FILE_RETENTION_S:
-                path.unlink()
 
 
 @dataclass(frozen=True)

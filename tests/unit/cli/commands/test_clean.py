@@ -12,9 +12,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from paceline.cli.commands.clean import Leftover, decide_what_to_keep
+from paceline.cli.commands.clean import Leftover, clean, decide_what_to_keep
 from paceline.cli.main import run_command_line
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.errors import UsageError
 from paceline.events import RunInfo
 from paceline.hosts.files.local_copies import LocalCopies
 from paceline.report.run_directories import read_run_directory
@@ -155,3 +156,14 @@ def test_old_parts_of_a_node_are_deleted() -> None:
     make_old(Path("runs/.paceline-parts/old-worker-1"))
     assert run_command_line(["clean", "--yes"]) == 0
     assert os.listdir("runs/.paceline-parts") == ["new-worker-1"]
+
+
+def test_submodel_is_deleted_only_after_a_question() -> None:
+    directory = Path("runs/joined/weather/parts").absolute()
+    directory.mkdir(parents=True)
+    (directory / "run-0a.safetensors").touch()
+    make_old(directory)
+    assert run_command_line(["clean", "--yes"]) == 0
+    assert directory.exists()
+    with pytest.raises(UsageError, match="nothing was deleted"):  # there is no terminal
+        clean([], {})
