@@ -152,7 +152,7 @@ class Patch:
 
     def unwrap_with_imports(self, names: Iterable[str], modules: Iterable[object]) -> None:
         """Like ``unwrap``, and also reaches those ``modules`` that have imported the functions, under any name."""
-        layer_by_id = {}
+        layer_by_id = dict[int, _Layer]()
         for name in names:
             layers = _installed_layers(self._find_targets(name)[0])
             layer_by_id |= {id(each.function): each for each in layers if each.patch is self}

@@ -115,7 +115,7 @@ def _is_written_as(number: float, text: str) -> bool:
     """True if the text is this time in seconds or in a smaller unit, to the text's last digit."""
     digits = text.replace(".", "")[:16]
     number_s = number / 1e9 if type(number) is int else number
-    return abs(number_s * 10 ** (len(digits) - 10) - int(digits)) <= 1 + (len(digits) == 16)
+    return abs(number_s * 10.0 ** (len(digits) - 10) - int(digits)) <= 1 + (len(digits) == 16)
 
 
 def _is_name(value: Any) -> bool:

@@ -151,7 +151,7 @@ class VariableSaver:
                 model_devices=accelerator_names(captured.value_capture.model_tensors),
                 first_wrap=self.first_wrap,
                 timers=self.variables.timers.save(),
-                dated_names=self.dated_names and self.dated_names.stop(),
+                dated_names=None if self.dated_names is None else self.dated_names.stop(),
                 changed_parameters=self._script_state.changed_parameters.take_snapshot(),
                 stepless_call_sites=sorted(self.stepless_call_sites),
                 fingerprint=self.checker.take_fingerprint(captured, loop),

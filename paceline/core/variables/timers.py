@@ -98,7 +98,7 @@ class Timers:
                 continue
             value_s = _CLOCKS[clock]() - first.age_s - (0 if was_stopped else time.time() - first.snapshot_s)
             value = value + timedelta(seconds=value_s - value.timestamp()) if type(value) is datetime else value_s
-            self._restored_values.add(value.timestamp() if type(value) is datetime else value)
+            self._restored_values.add(value.timestamp() if isinstance(value, datetime) else value)
             if isinstance(owner, VariableScope):
                 owner.write_variable(path[-1], value)
             elif isinstance(owner, dict | list):

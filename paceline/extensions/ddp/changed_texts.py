@@ -1,4 +1,4 @@
-"""Finds the script's strings that differ from those of its first start, such as a directory named after the time."""
+"""Finds the script's strings that differ from those of its first start, such as a directory with a random name."""
 
 from __future__ import annotations
 

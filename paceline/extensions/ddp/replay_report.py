@@ -1,6 +1,7 @@
 """Collects what a replay of an unchanged script could not restore, and shows it in one warning.
 
-It also hides from that replay the files that the first start has created, and removes the log lines that it repeats.
+It also hides from that replay the files that the first start has created, gives it the same dated names, and removes
+the log lines that it repeats.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import time
 
 import msgspec
 
+from paceline.core.restart.dated_names import DatedNames, TimeByCall
 from paceline.core.restart.restore_report import RestoreReport, VariableName
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.worker.runtime import WorkerRuntime
@@ -18,6 +20,7 @@ from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
 
 _LOOKUPS_CALL = "the search for files"
+_TIMES_VALUE = "the times in names"
 
 
 class ReplayReport:
@@ -30,6 +33,9 @@ class ReplayReport:
         self._changed_texts = list[str]()
         self._start_s = time.time()
         self._line_remover: RepeatedLineRemover | None = None
+        times = log.find_value(_TIMES_VALUE, (0, 0))
+        first_times = None if times is None else msgspec.msgpack.decode(times, type=TimeByCall)
+        self._dated_names = DatedNames(first_times, files.created_directories)
 
     def start_hiding_new_files(self) -> None:
         lookups = self._log.find_remembered(_LOOKUPS_CALL) if self._log.has_steps_to_replay else None
@@ -55,6 +61,7 @@ class ReplayReport:
         """Records the script's file lookups and string variables at the first step. In a replay, finds the strings that
         differ from the recorded ones."""
         self._file_hider.stop()
+        self._log.store_value(_TIMES_VALUE, (0, 0), msgspec.msgpack.encode(self._dated_names.stop()))
         self._log.remember(_LOOKUPS_CALL, lambda: msgspec.msgpack.encode(self._file_hider.lookups))
         self._changed_texts = find_changed_texts(texts_with_digits(), self._log, "the first step")
 
