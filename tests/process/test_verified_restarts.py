@@ -27,8 +27,15 @@ class ShufflesInPlace(Sampler):
         self.rng.shuffle(self.order)
         return iter(self.order.tolist())
 
+class Images(TensorDataset):
+    __module__ = "torch"  # as if it belonged to a library
+
+    def __getitem__(self, index):
+        return self.transform(self.tensors[0][index]), self.tensors[1][index]
+
 torch.manual_seed(0)
-data = Subset(TensorDataset(torch.randn(16, 2), torch.randn(16, 1)), list(range(8)))
+data = Subset(Images(torch.randn(16, 2), torch.randn(16, 1)), list(range(8)))
+data.dataset.transform = torch.neg
 loader = DataLoader(data, batch_size=2, sampler=ShufflesInPlace())
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -43,7 +50,9 @@ for epoch in range(12):
 json.dump([model.weight.tolist(), int(os.environ["COUNT"])], open("result.json", "w"))
 """
 WRAP = "import paceline\nmodel, optimizer, loader = paceline.init().wrap(model, optimizer, loader)"
-CHANGES = """if (epoch, index) == (2, 0):
+CHANGES = """if (epoch, index) == (1, 0):
+            data.dataset.transform = torch.tanh
+        if (epoch, index) == (2, 0):
             data.indices = list(range(8, 16))
         if (epoch, index) == (3, 0):
             model.weight.register_hook(lambda gradient: gradient / 2)"""
@@ -60,7 +69,7 @@ def read_result(runner: Runner) -> list[object]:
     return json.loads((runner.cwd / "result.json").read_text())
 
 
-def test_resume_replays_changes_of_data_set_and_hooks_and_skips_the_rest(runner: Runner) -> None:
+def test_resume_replays_changes_of_data_set_transform_and_hooks_and_skips_the_rest(runner: Runner) -> None:
     resumed = stop_and_resume(runner, "", CHANGES)
     assert (resumed.code, "warning" in resumed.out + resumed.err) == (0, False), resumed.err
     weights, num_steps = read_result(runner)
