@@ -173,6 +173,23 @@ def test_busy_host_is_not_lost(two_hosts: Machines) -> None:
     assert (machines.coordinator(1), "reconnected" in machines.events(0), running.end().code) == (0, False, 0)
 
 
+def test_remote_worker_in_endless_computation_is_replaced(two_hosts: Machines) -> None:
+    machines = two_hosts
+    spin = """
+        if run.rank == 1 and os.path.exists(f"{board}/spin"):
+            os.rename(f"{board}/spin", f"{board}/spins")
+            while True:
+                pass
+        optimizer.step()"""
+    machines.write("train.py", COUNTING_SCRIPT.replace("\n        optimizer.step()", spin))
+    running = machines.run("--hang-timeout", "5")
+    (machines.shared_directory / "spin").touch()
+    running.wait_for_output("has not finished a step for")
+    machines.await_steps(0, 1)
+    machines.finish()
+    assert running.end().code == 0
+
+
 def test_host_behind_saturated_link_is_not_lost(two_hosts: Machines) -> None:
     machines = two_hosts
     running = machines.run()
