@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import cache
 
 from paceline.protocol.sync_steps import (
+    AT_LOOP_BARRIER,
     AWAITS_LEASES,
     AWAITS_LEFTOVER_STEP,
     AWAITS_RESHARD,
@@ -60,6 +61,8 @@ def _is_blocked_at_barrier(
 ) -> bool:
     """True if a worker at the end of an epoch must still wait for others. ``wait_state``: its value in
     ``RunState.wait_state``."""
+    if wait_state == AT_LOOP_BARRIER:
+        return True  # until a worker opens it
     if wait_state & AWAITS_LEFTOVER_STEP:
         return bool(find_leftover_holders(wait_state, run_state))
     loader = loader_from_wait_state(wait_state)

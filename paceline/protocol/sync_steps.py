@@ -60,6 +60,7 @@ UNSYNCED = 2  # a value of ``RunState.loader_evaluated``: each worker reads this
 # value is the loader's index + 1, plus flags. GOT_NO_BATCH: the worker got no batch. AWAITS_LEASES: other workers may
 # still give back unused batches. AWAITS_RESHARD: a lost worker's batches may still be redistributed.
 NOT_WAITING = 0
+AT_LOOP_BARRIER = 1 << 31  # the worker waits in ``run.barrier()`` within a training epoch
 GOT_NO_BATCH = 1 << 32
 AWAITS_LEASES = 1 << 33
 AWAITS_RESHARD = 1 << 34
@@ -205,6 +206,21 @@ def check_can_pass_barrier(worker: int, run_state: RunStateView) -> bool | Waiti
     return not is_excluded(worker, run_state) or Waiting(
         run_state.any_rank, "other workers have not finished their parts of the data"
     )
+
+
+def check_loop_barrier(worker: int, run_state: RunStateView, *, may_skip_idle_workers: bool) -> bool | Waiting:
+    """True if a worker that has called ``run.barrier()`` within a training epoch may continue. It waits for a dead
+    worker's replacement, which may still have to write a file. ``may_skip_idle_workers``: it does not wait for workers
+    without batches."""
+    if run_state.wait_state[worker] != AT_LOOP_BARRIER:
+        return True  # another worker has opened the barrier
+    for other in range(run_state.rank_limit):
+        state = run_state.worker_state[other]
+        is_alive = state == ALIVE and run_state.num_deaths[other] == run_state.reconciled_deaths[other]
+        is_idle = may_skip_idle_workers and is_excluded(other, run_state)
+        if state != EXITED and not (is_alive and (is_idle or run_state.wait_state[other] == AT_LOOP_BARRIER)):
+            return Waiting(run_state.any_rank, f"worker {other} has not reached the barrier")
+    return True
 
 
 def check_returned_batches(worker: int, run_state: RunStateView) -> bool | Waiting:

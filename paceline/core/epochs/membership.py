@@ -18,7 +18,7 @@ from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.steps.termination import WorkerExit
 from paceline.protocol import messages
 from paceline.protocol.parting_sums import KeptSum
-from paceline.protocol.sync_steps import ALIVE, AWAITS_LEFTOVER_STEP, EXITED, Waiting, is_at_barrier
+from paceline.protocol.sync_steps import ALIVE, AT_LOOP_BARRIER, AWAITS_LEFTOVER_STEP, EXITED, Waiting, is_at_barrier
 
 
 class Membership:
@@ -49,7 +49,8 @@ class Membership:
         if joined and is_at_barrier(run_state.wait_state[self._rank]):
             for dist_optimizer in self._dist_optimizers:
                 dist_optimizer.unblock_peers_while_idle()
-            if not run_state.wait_state[self._rank] & AWAITS_LEFTOVER_STEP:  # a resume can load no state from there
+            # A resume can load no state from these places.
+            if not run_state.wait_state[self._rank] & (AWAITS_LEFTOVER_STEP | AT_LOOP_BARRIER):
                 self._checkpointer.save_if_due()
         with self._context.lock:
             if not in_run:

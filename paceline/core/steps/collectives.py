@@ -60,7 +60,7 @@ class Collectives:
         self._uses_torch_groups = context.job.uses_torch_groups
         self._lock = context.lock
         self.last_collective_id = 0
-        self._before_collective_callback = before_call
+        self.before_call = before_call
         self._get_call_site = get_call_site
         # If True, ``open_optimizer_memory`` leaves the shared memory's file descriptor open, in ``open_memory_fd``.
         self.should_keep_memory_fd_open = False
@@ -95,7 +95,7 @@ class Collectives:
         open. ``wrapped``: describes the optimizer that the memory is for.
         """
         if kind != _PAUSE:
-            self._before_collective_callback()
+            self.before_call()
         by_segment_id = self._optimizer_by_segment_id if wrapped else dict[int, DistOptimizer]()
         self.last_collective_id += 1
         done = self._run_state.finished_epochs(COLLECTIVES_LOADER_ID)
