@@ -26,6 +26,7 @@ from paceline.core.patches import patch_list
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
 from paceline.core.process.user_traceback import format_exception_line
 from paceline.core.process.worker_signals import reserve_signals
+from paceline.core.worker.worker import save_after_error
 from paceline.errors import DifferentInputsError, HostError, PacelineError
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.idle_reports import start_idle_reporter
@@ -189,6 +190,7 @@ class WorkerExitHandler:
         if os.getpid() != self._worker_pid:
             self._original_excepthook(kind, error, trace)  # in a child process that the script has forked
         elif isinstance(error, RunAbortedError | ChannelClosedError) and isinstance(self._worker, AdoptedWorker):
+            save_after_error(error)
             self._worker.report_run_stopped(str(error))
             self._exit_code = STOPPED_EXIT_CODE
         elif not isinstance(error, KeyboardInterrupt):
@@ -211,6 +213,8 @@ class WorkerExitHandler:
             failure = msgspec.structs.replace(failure, traceback=failure.traceback or last_output)
         with contextlib.suppress(SystemExit, PacelineError, KeyboardInterrupt):
             self._wait_for_stop_request()
+            if not (isinstance(error, PacelineError) or self._worker.finished):
+                save_after_error(error)
             self._worker.report_exception(failure)
 
     def _finish_worker_at_exit(self) -> None:

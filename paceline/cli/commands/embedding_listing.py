@@ -11,7 +11,7 @@ from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
-from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.checkpoints import store_with_newest_weights
 from paceline.errors import ConfigError, UsageError
 from paceline.report.run_directories import RunDirectoryContents, find_run
 
@@ -68,12 +68,12 @@ def show_embedding_tables(arguments: Sequence[str], flags: Flags) -> int:
 
 
 def _load_latest_checkpoint(run: RunDirectoryContents) -> LoadedCheckpoint:
-    checkpoints = CheckpointStore(run.directory)
+    checkpoints = store_with_newest_weights(run.directory)
     if not checkpoints.list_checkpoint_paths():
         is_done = run.status == "done"
         raise ConfigError(
             f"run {run.name!r} has no checkpoint",
-            why="a run that is done keeps none, unless --keep-checkpoints or --checkpoint-every is given"
+            why="a run whose script has saved the model keeps none without --keep-checkpoints or --checkpoint-every"
             if is_done
             else "it has not saved one: see --checkpoint-every",
             fix="call table.export(path) at the end of the script, or paceline.export_model(model, path)",

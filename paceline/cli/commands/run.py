@@ -35,9 +35,9 @@ from paceline.cli.terminal.output import build_json_result, create_screen, print
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
 from paceline.config import OPTIONS, Job
 from paceline.config.forwarded_variables import assigned_variables, require_forwarded_variables
-from paceline.core.checkpoint.checkpoint_format import parse_step_and_attempt
+from paceline.core.checkpoint.checkpoint_format import LAST_WEIGHTS_DIRECTORY, parse_step_and_attempt
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
-from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.checkpoints import CheckpointStore, store_with_newest_weights
 from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
 from paceline.core.process.entrypoint import Script, find_command
 from paceline.core.process.file_snapshot import take_file_snapshot
@@ -368,11 +368,20 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
         console.log("  trace   none: --profile leaves out the first 3 steps, and the run had no more")
     if summary.status == "failed":
         console.log(f"  logs    {formatting.format_path_relative_to_cwd(directory / 'logs')}")
+    _print_kept_weights(console, directory, has_failed=summary.status == "failed")
     if summary.status == "done":
         console.log(f"  next    {next_command or f'paceline runs show {run_name_for_command_line(directory)}'}")
     elif summary.status == "failed" and (command := resume_command(directory, job.engine)):
         console.log(f"  next    {command}")
     return plot
+
+
+def _print_kept_weights(console: Console, directory: Path, *, has_failed: bool) -> None:
+    """Names the weights that a run has kept because it has failed, or because its script has not saved them."""
+    store = store_with_newest_weights(directory)
+    if (paths := store.list_checkpoint_paths()) and (has_failed or store.directory.name == LAST_WEIGHTS_DIRECTORY):
+        path = formatting.format_path_relative_to_cwd(paths[-1])
+        console.log(f"  weights paceline.load_model(model, {path!r})")
 
 
 def _compare_with_first_machine(console: Console, job: Job, directory: Path) -> list[str]:

@@ -15,7 +15,7 @@ from paceline.cli.parsing.script import add_error_hints, resolve_new_run
 from paceline.cli.parsing.script_kind import refuse_ddp_script
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import print_json
-from paceline.config import Job
+from paceline.config import NEVER, Job
 from paceline.core.advice.lr_range_test import MAX_LR, MIN_LR, NUM_STEPS_ENV_VAR, lr_at_step
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox, sandboxed
@@ -44,7 +44,7 @@ def run_lr_find(arguments: Sequence[str], flags: Flags, engine: TrainingEngine =
     refuse_ddp_script(job, program, "paceline lr-find", "it needs a script that calls run.wrap and run.log")
     require_local_engine(job, "paceline lr-find")
     steps = job.steps or DEFAULT_SWEEP_STEPS
-    job = replace(job, steps=steps, epochs=None)
+    job = replace(job, steps=steps, epochs=None, checkpoint_every=NEVER)
     console = create_console(job, show)
     console.log(f"training {program.name} for up to {steps} steps, with learning rates from {MIN_LR:g} to {MAX_LR:g}")
     console.log(f"note  {describe_sandbox()}")

@@ -24,6 +24,7 @@ from paceline.core.checkpoint.safetensors import InvalidFileError, decode_json
 EMBEDDING_FILE_PREFIX = "rows"  # prefix of the checkpoint files that hold embedding rows (embedding_manifest.py)
 HAS_SHARDS_KEY = "has_shards"  # in a worker's state, on torch's process groups: True if that state is complete
 PARTS_DOCUMENT_PREFIX = "parts-"  # prefix of the files that name a worker's state on another host (host_parts.py)
+LAST_WEIGHTS_DIRECTORY = "last-weights"  # in a run's directory: has a checkpoint with only the weights
 # Only a checkpoint with embedding rows or parts has a later format, so that older versions can read all others.
 FORMAT_VERSION = 1
 FORMAT_VERSION_WITH_ROWS = 2

@@ -24,9 +24,14 @@ def copy_interval_s(size_bytes: int, num_cores: int) -> float:
     return min(size_bytes / (_COPY_BYTES_PER_CORE_S * num_cores), MAX_INTERVAL_S)
 
 
+def keeps_last_state(job: Job) -> bool:
+    """True if workers send their state when their scripts end. On torch's process groups, only a step can save it."""
+    return job.checkpoint_every != NEVER and not job.uses_torch_groups
+
+
 def is_worth_saving_on_error(job: Job, trained_s: float) -> bool:
-    """True if a run that fails after ``trained_s`` should save a checkpoint first: the user wants checkpoints, or the
-    run is long enough for automatic ones."""
+    """True if a run that loses a worker after ``trained_s`` should save a checkpoint first: the user wants checkpoints,
+    or the run is long enough for automatic ones."""
     if job.uses_torch_groups:
         return False  # a checkpoint needs all ranks at the same step
     return trained_s >= FIRST_SAVE_DELAY_S if job.saves_by_itself else job.checkpoint_every != NEVER
@@ -58,13 +63,6 @@ class CheckpointTimer:
             self._first_step_time_s = now_s
             self._last_save_request_time_s = now_s
         return now_s >= self._last_save_request_time_s + self._interval_s
-
-    @property
-    def should_save_on_error(self) -> bool:
-        """True if a checkpoint would be worth saving if the script raised an exception now."""
-        return is_worth_saving_on_error(
-            self._job, time.monotonic() - self._first_step_time_s if self._first_step_time_s is not None else 0.0
-        )
 
     def restart(self) -> None:
         """Begins to count the time until the next checkpoint."""

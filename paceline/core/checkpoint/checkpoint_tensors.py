@@ -2,6 +2,7 @@
 
     model.safetensors       every parameter and buffer, by its name in the model
     optimizer.safetensors   the optimizers' state, as PARAMETER/KEY
+    store-N-model.safetensors, store-N-optimizer.safetensors   the same for the script's N-th ``run.store``
     state.json              numbers of steps, position in the data, stop rules
     worker-N.safetensors, worker-N.json   worker N's own state (script_state.py)
 
@@ -51,13 +52,15 @@ SavedWorkerState: TypeAlias = "tuple[dict[str, Any], TensorsByKey, bool]"
 TensorsByFile = Mapping[str, Mapping[str, torch.Tensor]]
 
 
-class CheckpointableOptimizer(Protocol):
+class TrainedParameters(Protocol):
+    optimizer: optim.Optimizer
+    parameters: list[nn.Parameter]
+
+
+class CheckpointableOptimizer(TrainedParameters, Protocol):
     """The parameters and state of one wrapped optimizer, held in the run's shared memory or in another host's copy of
     that memory.
     """
-
-    optimizer: optim.Optimizer
-    parameters: list[nn.Parameter]
 
     def named_parameter_values(self) -> Iterator[tuple[str, torch.Tensor]]: ...
 
@@ -144,16 +147,7 @@ def model_and_optimizer_tensors(
         for name, parameter in _remote_parameters(dist_optimizer)
     ]
     model |= {name: parameter.home.saved() for name, parameter in remote}
-    trained_ids = {id(parameter) for dist_optimizer in dist_optimizers for parameter in dist_optimizer.parameters}
-    trained_ids |= {id(parameter) for _, parameter in remote}
-    for module in models:  # add frozen parameters and buffers, for programs that load the file without paceline
-        for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-            if (
-                id(tensor) not in trained_ids
-                and not is_active_rows_weight(tensor)
-                and str(tensor.dtype).removeprefix("torch.") in DTYPES_BY_NAME
-            ):
-                model.setdefault(name, _tensor_values(tensor))
+    model = untrained_tensors(dist_optimizers, models) | model
     shared = [
         (f"{_optimizer_key_prefix(index)}{name}", values)
         for index, dist_optimizer in enumerate(dist_optimizers)
@@ -168,6 +162,34 @@ def model_and_optimizer_tensors(
     return {"model": model, "optimizer": state}
 
 
+def untrained_tensors(
+    dist_optimizers: Sequence[TrainedParameters], models: Sequence[nn.Module], *, with_parameters: bool = True
+) -> TensorsByKey:
+    """Returns the buffers and frozen parameters, for programs that load the model's file without paceline."""
+    trained_ids = {id(parameter) for dist_optimizer in dist_optimizers for parameter in dist_optimizer.parameters}
+    trained_ids |= {id(parameter) for each in dist_optimizers for _, parameter in _remote_parameters(each)}
+    tensors: TensorsByKey = {}
+    for module in models:
+        parameters = module.named_parameters() if with_parameters else ()
+        for name, tensor in (*parameters, *module.named_buffers()):
+            if (
+                id(tensor) not in trained_ids
+                and not is_active_rows_weight(tensor)
+                and str(tensor.dtype).removeprefix("torch.") in DTYPES_BY_NAME
+            ):
+                tensors.setdefault(name, _tensor_values(tensor))
+    return tensors
+
+
+def store_tensors(stores: Sequence[CheckpointableOptimizer]) -> dict[str, TensorsByKey]:
+    """Returns the files of each ``run.store``. They are aliases, as above."""
+    return {
+        f"store-{index}-{stem}": tensors
+        for index, store in enumerate(stores)
+        for stem, tensors in model_and_optimizer_tensors([store], ()).items()
+    }
+
+
 def _number_to_tensor(value: float) -> torch.Tensor:
     return torch.tensor(value, dtype=torch.float64 if isinstance(value, float) else None, device="cpu")
 
@@ -178,7 +200,7 @@ def _tensor_values(tensor: Any) -> torch.Tensor:
     return saved
 
 
-def _remote_parameters(dist_optimizer: CheckpointableOptimizer) -> list[tuple[str, Any]]:
+def _remote_parameters(dist_optimizer: TrainedParameters) -> list[tuple[str, Any]]:
     """Returns (name, parameter) for those of the optimizer's parameters whose values are in another process."""
     parameters = [parameter for group in dist_optimizer.optimizer.param_groups for parameter in group["params"]]
     return [(parameter.home.name, parameter) for parameter in parameters if is_remote(parameter)]
@@ -304,10 +326,10 @@ class ResumeCheckpoint:
                 return {OWN_PARTS_KEY: names, "own": document["own"]}
         return {OWN_PARTS_KEY: names}
 
-    def _optimizer_states_by_name(self) -> dict[str, TensorsByKey]:
+    def _optimizer_states_by_name(self, stem: str = "optimizer") -> dict[str, TensorsByKey]:
         """Returns the saved state of the optimizers that update the shared parameters, by the parameters' names."""
         states: dict[str, TensorsByKey] = {}
-        for name, tensor in self._iter_file_tensors("optimizer"):
+        for name, tensor in self._iter_file_tensors(stem):
             parameter, _, key = name.rpartition("/")
             states.setdefault(parameter, {})[key] = tensor
         return states
@@ -372,6 +394,20 @@ class ResumeCheckpoint:
         for name, parameter in remote:
             parameter.home.restore(values[name])
             parameter.home.put_state(remote_states.get(name, {}))
+
+    def load_into_store(self, index: int, store: DistOptimizer) -> None:
+        """Like ``load_into_optimizer``. Does nothing if the checkpoint lacks this store, as those before 0.9.0 do."""
+        values = dict(self._iter_file_tensors(f"store-{index}-model"))
+        if not values:
+            return
+        shapes = {entry.name: entry.shape for entry in store.spec.param_layout.entries}
+        if shapes != {name: tuple(tensor.shape) for name, tensor in values.items()}:
+            raise ConfigError(
+                f"the checkpoint does not fit the script: its run.store of {', '.join(values)} has other tensors",
+                fix="resume with the unchanged script, or start a new run: paceline run",
+            )
+        states = self._optimizer_states_by_name(f"store-{index}-optimizer")
+        store.load_parameters_and_state([values[name] for name in shapes], [states.get(name, {}) for name in shapes])
 
     def _iter_file_tensors(self, stem: str) -> Iterator[tuple[str, torch.Tensor]]:
         for name, (dtype, shape, data) in self._checkpoint.tensors.get(stem, {}).items():

@@ -25,6 +25,7 @@ from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import (
     CHUNK_BYTES,
     DIRECTORY_PATTERN,
+    LAST_WEIGHTS_DIRECTORY,
     MANIFEST_FILE,
     Manifest,
     ManifestEntry,
@@ -89,9 +90,9 @@ class CheckpointStore:
     (``missing_workers.py``), and those that gathering needs (``host_parts.py``). Only one process at a time may
     write."""
 
-    def __init__(self, run_directory: Path, keep: int = 2) -> None:
+    def __init__(self, run_directory: Path, keep: int = 2, name: str = "checkpoints") -> None:
         assert keep >= 1
-        self.directory = run_directory / "checkpoints"
+        self.directory = run_directory / name
         # Temporary directory for a checkpoint that another host sends; cleaned up like a half-written checkpoint.
         self.incoming_directory = self.directory / f"{_WRITING_PREFIX}copy"
         self._max_checkpoints = keep
@@ -327,6 +328,12 @@ class CheckpointStore:
             if is_optional:
                 why = "automatic checkpoints leave half of the free space to other files; earlier ones are unchanged"
         return HostError(what, why=why, fix=fix)
+
+
+def store_with_newest_weights(run_directory: Path) -> CheckpointStore:
+    """Returns the run's last weights, or else its checkpoints, if these are as new. Raises HostError."""
+    stores = CheckpointStore(run_directory), CheckpointStore(run_directory, name=LAST_WEIGHTS_DIRECTORY)
+    return max(stores, key=lambda store: max(map(step_from_checkpoint_path, store.list_checkpoint_paths()), default=-1))
 
 
 def _encode_files(

@@ -278,6 +278,10 @@ class ScriptState:
         """Tells where a remote worker has written these parts. ``is_last``: the run stops or ends."""
         raise AssertionError("only a remote worker writes parts")
 
+    def fetch_untrained_tensors(self) -> TensorsByKey:
+        """Returns the buffers and frozen parameters of a remote worker's models, which its proxy lacks."""
+        return {}
+
     def has_part(self, name: str) -> bool:
         """True if the worker is remote, and its host has this part of a checkpoint."""
         return False

@@ -37,6 +37,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.variables.variable_files import CHECKPOINT_FILE_PREFIX
 from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
+from paceline.protocol.last_state_id import FIRST_LAST_STATE_ID, LastStateId
 from paceline.protocol.sync_steps import EXITED
 from paceline.protocol.update_log import LogEntry
 
@@ -97,6 +98,7 @@ class WorkerCheckpointer:
         self._backup_writer: BackupWriter | None = None
         self.has_training_ended = False
         self.script_state = script_state
+        self.stores: list[DistOptimizer] = []  # one for each ``run.store``
         self.open_periods: OpenPeriods = []  # set by a stop within a period of ``local:H``
         # Index of each optimizer with embeddings on servers -> the last step that was reported for these servers.
         self.embedding_step_by_optimizer: Mapping[int, int] = {}
@@ -113,9 +115,10 @@ class WorkerCheckpointer:
         return self._timer.is_time_based
 
     @property
-    def should_save_on_error(self) -> bool:
-        """True if a checkpoint would be worth saving if the script raised an exception now."""
-        return self._timer.should_save_on_error or self._run_state.is_interrupted
+    def saves_last_step(self) -> bool:
+        """True if a finished run ends with a checkpoint."""
+        job = self._context.job
+        return job.copies_last_step or (job.keeps_checkpoints and bool(self.embedding_step_by_optimizer))
 
     @property
     def should_request_timed_save(self) -> bool:
@@ -232,8 +235,34 @@ class WorkerCheckpointer:
         if backup.wait_and_check_needed(self.due_checkpoint_id):
             send_shared_state()
 
+    def send_last_worker_state(self) -> None:
+        """Sends this worker's own state when its script has ended. Raises ConfigError, HostError."""
+        self._send_own_part(FIRST_LAST_STATE_ID, uploads_parts=False)
+
+    def send_last_shared_state(self, part_id: LastStateId, step: int) -> None:
+        """Sends the model when this worker's script has ended. Raises ConfigError, HostError."""
+        self._progress.send_metrics_before_checkpoint()
+        untrained = self.script_state.fetch_untrained_tensors()
+        with self._context.lock:
+            entries = self._append_checkpoint_entries()
+            state = self._describe_run(step)
+        groups = self._shared_tensors()
+        groups["model"] = untrained | groups["model"]
+        if not part_id.is_resumable:
+            del groups["optimizer"]
+
+        def send() -> None:
+            documents = {"state": state} | self._snapshot_embeddings(part_id.checkpoint_id, entries)
+            self._send_part(part_id.encode(), step, groups, documents)
+
+        self._copy_while_updates_paused(list(zip(self._shared_optimizers, entries, strict=True)), send)
+
     def _send_worker_state(self) -> None:
         self._last_saved_checkpoint_id = self._newest_checkpoint_id
+        is_last = self.has_training_ended or self._run_state.is_interrupted
+        self._send_own_part(self._last_saved_checkpoint_id, uploads_parts=is_last)
+
+    def _send_own_part(self, checkpoint_id: int, *, uploads_parts: bool) -> None:
         tensors: TensorsByKey = {}
         name = f"worker-{self._context.rank}"
         worker_state = (
@@ -249,10 +278,9 @@ class WorkerCheckpointer:
             documents[stem] = pack_open_periods(periods, self._dist_optimizers, groups[stem])
         period_parts = (period["own"].get(PERIOD_PART_KEY) for period in periods if period)
         if parts := [*worker_state.get(OWN_PARTS_KEY, ()), *filter(None, period_parts)]:
-            is_last = self.has_training_ended or self._run_state.is_interrupted
-            described = self.script_state.describe_parts(parts, is_last=is_last)
+            described = self.script_state.describe_parts(parts, is_last=uploads_parts)
             documents[f"{PARTS_DOCUMENT_PREFIX}{self._context.rank}"] = described
-        self._send_part(self._last_saved_checkpoint_id, 0, groups, documents)
+        self._send_part(checkpoint_id, 0, groups, documents)
 
     def _send_part(
         self, checkpoint_id: int, step: int, groups: checkpoint_tensors.TensorsByFile, documents: Mapping[str, Any]
@@ -264,7 +292,7 @@ class WorkerCheckpointer:
             step,
             groups,
             documents,
-            prefers_direct_write=self.has_training_ended or is_mostly_frozen,
+            prefers_direct_write=self.has_training_ended or is_mostly_frozen or checkpoint_id >= FIRST_LAST_STATE_ID,
         )
 
     def _extract_variables_file(self, worker_state: dict[str, Any], tensors: TensorsByKey) -> dict[str, TensorsByKey]:
@@ -293,25 +321,39 @@ class WorkerCheckpointer:
 
     def _prepare_shared_state(self) -> Callable[[], None]:
         """Reads the run's position, and returns a function that sends it with the model. Call it under the lock."""
-        entries = [dist_optimizer.append_checkpoint_entry() for dist_optimizer in self._dist_optimizers]
-        state = self._get_data_position() | {
-            "step": self._due_checkpoint_step,
+        entries = self._append_checkpoint_entries()
+        state = self._describe_run(self._due_checkpoint_step)
+        return partial(self._send_model_and_optimizer, self.due_checkpoint_id, state, entries)
+
+    @property
+    def _shared_optimizers(self) -> list[DistOptimizer]:
+        return [*self._dist_optimizers, *self.stores]
+
+    def _append_checkpoint_entries(self) -> list[LogEntry | None]:
+        return [each.append_checkpoint_entry() for each in self._shared_optimizers]
+
+    def _shared_tensors(self) -> dict[str, TensorsByKey]:
+        groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self.script_state.models)
+        return groups | checkpoint_tensors.store_tensors(self.stores)
+
+    def _describe_run(self, step: int) -> dict[str, Any]:
+        return self._get_data_position() | {
+            "step": step,
             "exchanges": [dist_optimizer.counters.state_dict() for dist_optimizer in self._dist_optimizers],
             "saved_at": self._progress.num_global_updates,
             "pace": str(self._context.job.pace),
         }
-        return partial(self._send_model_and_optimizer, self.due_checkpoint_id, state, entries)
 
     def _send_model_and_optimizer(
         self, checkpoint_id: int, state: dict[str, Any], entries: Sequence[LogEntry | None]
     ) -> None:
-        groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self.script_state.models)
+        groups = self._shared_tensors()
 
         def send() -> None:
             documents = {"state": state} | self._snapshot_embeddings(checkpoint_id, entries)
             self._send_part(checkpoint_id, state["step"], groups, documents)
 
-        self._copy_while_updates_paused(list(zip(self._dist_optimizers, entries, strict=True)), send)
+        self._copy_while_updates_paused(list(zip(self._shared_optimizers, entries, strict=True)), send)
 
     def _snapshot_embeddings(self, checkpoint_id: int, entries: Sequence[LogEntry | None]) -> dict[str, Any]:
         """Makes the embedding servers snapshot their rows, which the launcher fetches later. Returns the checkpoint's

@@ -235,6 +235,11 @@ class ScriptStateRestorer:
         position = self._progress.script_position
         self._progress.script_position = TrainingPosition(self._progress.num_finished_epochs - 1, TRAINING_LOOP)
         self._load_checkpoint_early()
+        is_loaded_elsewhere = self._has_loaded_checkpoint_early or self._fast_forward.is_replaying
+        state = None if is_loaded_elsewhere else self._read_checkpoint()
+        if state is not None and read_position(state[0]) == TrainingPosition(self._progress.num_finished_epochs):
+            # The script had ended or failed after this epoch. No batch may follow that would load its buffers.
+            self.transfer.load_state(state, WITHOUT_SCHEDULE | WITHOUT_LOCAL_STATE | {"buffers": state[0]["buffers"]})
         self._components.schedule_restorer.restore_schedulers_after_epoch()
         self._progress.script_position = position
 

@@ -19,6 +19,7 @@ from paceline.core.restart.fast_forward import FastForward
 from paceline.core.restart.reconciler import DeadWorkerReconciler
 from paceline.core.restart.restart_recorder import RestartRecorder
 from paceline.core.restart.schedule_restorer import ScheduleRestorer
+from paceline.core.restart.store_pushes import StorePushFilter
 from paceline.core.restart.stored_variables import VariableSnapshotStore
 from paceline.core.steps.collectives import Collectives
 from paceline.core.steps.termination import TrainingTermination
@@ -77,6 +78,7 @@ class WorkerComponents:
             self.restart_recorder,
             self.overflow,
         )
+        self.store_pushes = StorePushFilter(context, self.fast_forward, self.progress, self.loaders)
         self.checkpointer = WorkerCheckpointer(
             context,
             self.dist_optimizers,
@@ -84,9 +86,10 @@ class WorkerComponents:
             self.progress,
             self.fast_forward,
             get_data_position=get_position,
-            get_extra_state=get_worker_state,
+            get_extra_state=lambda: get_worker_state() | self.store_pushes.state_dict(),
             get_variables_file_bytes=self.stored_variables.snapshot_bytes_for_checkpoint,
         )
+        self.checkpointer.stores = self.stores
         self.termination = TrainingTermination(context, self.dist_optimizers, self.progress, self.checkpointer)
         self.local_step_flusher = LocalStepFlusher(
             context, self.dist_optimizers, self.progress, self.termination.accepts_local_steps, after_sync

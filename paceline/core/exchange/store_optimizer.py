@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 
 
 class StoreOptimizer(DistOptimizer):
     """The tensors of a ``run.store``, kept in the run's shared memory. Implements the protocol ``SharedTensors``."""
 
+    admit_push: Callable[[], bool]  # False for a push that a resumed script repeats
+
     def push(self) -> None:
+        if not self.admit_push():
+            return
         self.wait_until_applied()
         self.replica.write_gradients()
         self.replica.write_hyperparameters(self.global_optimizer)

@@ -7,16 +7,10 @@ from pathlib import Path
 from pkgutil import resolve_name
 from queue import SimpleQueue
 
-from paceline.config import Job
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
-from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
-from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.embedding_manifest import EmbeddingServerHandle
-from paceline.core.process.entrypoint import EMBEDDINGS_DIRECTORY, EMBEDDINGS_SAVED_FILE
 from paceline.core.process.process_config import ProcessConfig
-from paceline.errors import format_warning
 from paceline.protocol import messages
-from paceline.system.shell_words import join_words
 
 
 class EmbeddingServerMonitor:
@@ -45,26 +39,3 @@ class EmbeddingServerMonitor:
     def close(self) -> None:
         if self._server_manager is not None:
             self._server_manager.close()
-
-
-def unsaved_embeddings_warning(job: Job, directory: Path, trained_s: float) -> str:
-    """Returns a warning if a finished run has trained rows on embedding servers that were never saved. Returns ""
-    otherwise, or if the run was too short for a checkpoint."""
-    has_unsaved = (directory / EMBEDDINGS_DIRECTORY).is_dir() and not (
-        directory / EMBEDDINGS_DIRECTORY / EMBEDDINGS_SAVED_FILE
-    ).exists()
-    if not has_unsaved or job.leave is not None or job.keeps_checkpoints:
-        return ""
-    what = "the script has not saved the rows of its paceline.Embedding"
-    call = "paceline.export_model(model, path)"
-    if CheckpointStore(directory).list_checkpoint_paths():
-        return format_warning(
-            f"{what}, so the run keeps its last checkpoint",
-            why=f"the rows of later steps are lost; to have them, end the script with {call}",
-            fix=join_words(["paceline", "embeddings", str(directory), "--output", "model.safetensors"]),
-        )
-    return (
-        format_warning(f"{what}, so they are lost", fix=f"end the script with {call}")
-        if trained_s >= FIRST_SAVE_DELAY_S
-        else ""
-    )

@@ -1,26 +1,15 @@
-"""Saves a checkpoint before a run fails.
-
-If a worker is lost, or the workers differ, all remaining workers save the checkpoint. If a script raises an exception,
-the worker that runs it saves the checkpoint.
-"""
+"""Makes the remaining workers save a checkpoint before a run fails, if a worker is lost or the workers differ."""
 
 from __future__ import annotations
 
 import signal
-import traceback
-from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from paceline import errors
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoint_schedule import is_worth_saving_on_error
 from paceline.core.launcher.run_processes import RunProcesses
-from paceline.core.memory.channel import ChannelClosedError
-from paceline.core.memory.run_state import RunAbortedError, RunState
+from paceline.core.memory.run_state import RunState
 from paceline.protocol import messages
-
-if TYPE_CHECKING:
-    from paceline.core.worker.local_runtime import LocalRuntime
 
 
 class EmergencyCheckpoint:
@@ -55,30 +44,3 @@ class EmergencyCheckpoint:
     @property
     def _has_live_workers(self) -> bool:
         return any(role == "worker" for role, _ in self._processes.live_pid_by_process)
-
-
-def checkpoint_after_error(error: BaseException, runtime: LocalRuntime) -> None:
-    """Saves a checkpoint after this worker's script has raised ``error``, unless it was raised inside a step."""
-    from paceline.core.worker.worker import Worker  # imported here because it imports torch
-
-    codes = {frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)}
-    is_in_step = Worker.step_optimizer.__code__ in codes
-    if runtime.components.checkpointer.awaits_snapshot and not is_in_step:
-        with suppress(RunAbortedError, ChannelClosedError):
-            runtime.components.checkpointer.save_if_due()
-    # With local SGD (``local:H``), the shared parameters lack this worker's steps since the last averaging.
-    is_complete = bool(runtime.dist_optimizers) and not runtime.job.pace.averages_parameters
-    if (
-        is_in_step
-        or not is_complete
-        or not runtime.has_joined
-        or runtime.finished
-        or not runtime.components.checkpointer.should_save_on_error
-    ):
-        return
-    runtime.components.checkpointer.has_training_ended = True
-    with suppress(RunAbortedError, ChannelClosedError):
-        runtime.components.checkpointer.schedule_checkpoint(
-            runtime.components.progress.num_global_updates, runtime.step_number, with_shared_state=True
-        )
-        runtime.components.checkpointer.save_if_due()

@@ -23,7 +23,6 @@ from paceline.core.data.repeatable_streams import seed_hugging_face_streams
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.mapped_parameters import mark_script_ended
 from paceline.core.exchange.parameter_server import run_parameter_server
-from paceline.core.launcher.emergency_checkpoint import checkpoint_after_error
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.patches import patch_list
@@ -47,7 +46,7 @@ from paceline.core.restart.script_files import install_file_tracker
 from paceline.core.worker.file_write_tracker import install_file_write_guards
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.script_errors import explain_failure
-from paceline.core.worker.worker import Worker
+from paceline.core.worker.worker import Worker, save_after_error
 from paceline.errors import PacelineError
 from paceline.protocol import messages
 from paceline.system.file_io import read_at
@@ -151,7 +150,7 @@ def _run_worker_script(forked: ForkArguments) -> None:
         if exit_request.code not in (None, 0):
             if isinstance(exit_request.code, str):
                 sys.stderr.write(exit_request.code + "\n")
-            _checkpoint_after_error(exit_request)
+            save_after_error(exit_request)
             report_script_error_exit(context, exit_request.code)
             raise
     run_exit_handlers()
@@ -235,7 +234,8 @@ def _run_and_report_errors(forked: ForkArguments) -> int:
     try:
         _run_worker_or_server(forked)
         return 0
-    except (RunAbortedError, ChannelClosedError):
+    except (RunAbortedError, ChannelClosedError) as error:
+        save_after_error(error)
         _flush_metrics()
         return 75
     except KeyboardInterrupt:
@@ -253,16 +253,11 @@ def _run_and_report_errors(forked: ForkArguments) -> int:
         failure = messages.ProcessFailed.from_script_exception(context.display_name, format_exception_line(error), text)
         if (runtime := _get_local_runtime()) is not None:
             failure = explain_failure(failure, runtime)
-        _checkpoint_after_error(error)
+        save_after_error(error)
     _flush_metrics()
     with contextlib.suppress(ChannelClosedError):
         context.channel.send(failure)
     return 1
-
-
-def _checkpoint_after_error(error: BaseException) -> None:
-    if (runtime := _get_local_runtime()) is not None:
-        checkpoint_after_error(error, runtime)
 
 
 def _get_local_runtime() -> LocalRuntime | None:

@@ -189,6 +189,7 @@ class RunState(TrackedRunState):
     last_chunk_rounds = _shared_array_field()  # the last round that this rank has finished (``chunked_allreduce.py``)
     stop_positions = _shared_array_field()  # 1 + the position at which the worker waits to stop (``stop_agreement.py``)
     average_positions = _shared_array_field()  # where the worker is ready for an early average (``read_barrier.py``)
+    last_state_turns = _shared_array_field()  # 1 + ``num_deaths`` while it sends the last weights (``last_state.py``)
     last_table_edits = _shared_array_field()  # the last edit that the worker has applied (``table_edits.py``)
     script_signal_masks = _shared_array_field()  # bit N is set if the script has a handler for signal N
     # Process ID of a worker that torchrun or Ray has started on this host, else 0.
@@ -209,6 +210,9 @@ class RunState(TrackedRunState):
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
     released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one
+    last_state_id = _shared_array_field(1)  # the best ``LastStateId`` that the launcher holds, encoded
+    has_saved_model = _shared_array_field(1)  # 1 once a script that has saved its model has ended
+    step_of_push_outside_loop = _shared_array_field(1)  # 1 + that step (``core/restart/store_pushes.py``)
     is_stop_saved = _shared_array_field(1)  # 1 once a stopping worker has saved the model (``backup_writer.py``)
     # Number of early averages at ``local:H`` that a resume has undone (``open_periods.py``). They keep their numbers.
     num_undone_averages = _shared_array_field(1)

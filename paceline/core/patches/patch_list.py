@@ -164,6 +164,12 @@ ATOMIC_SAVE = Patch(
     when="in all workers of an unchanged script; also in forked workers, if the run can have several workers",
     why="workers that save to one file do not damage it",
 )
+WATCHED_SAVES = Patch(
+    "torch:save",
+    "safetensors.torch:serialize_file",
+    when="once an optimizer is wrapped, unless --checkpoint-every is never",
+    why="the run keeps its last weights only if the script has not saved its model",
+)
 REPORTED_WRITES = Patch(
     "sys:addaudithook",
     when="in each forked worker of a script with run.wrap, if the run can have several workers",

@@ -50,7 +50,6 @@ def find_command(script: str) -> metadata.EntryPoint | None:
 PARTIES_DIRECTORY = "parties"  # directory where other data owners' processes save their state for a restart
 SERVERS_DIRECTORY = "servers"  # directory with the addresses of remote servers
 EMBEDDINGS_DIRECTORY = "rows"  # directory with the addresses and secret key of the embedding servers
-EMBEDDINGS_SAVED_FILE = "saved"  # file in that directory; it exists once a script has asked for all rows of a table
 GROUP_FILE_PREFIX = "group-"  # prefix of the files with the addresses of process groups
 
 

@@ -362,9 +362,8 @@ class TrainingTermination:
     def schedule_last_checkpoint(self, *, with_shared_state: bool) -> None:
         """Requests this worker's part of the final checkpoint, if the run should end with one. The first worker that
         passes ``with_shared_state`` saves the shared state; later calls do nothing."""
-        job = self._job
         self._checkpointer.has_training_ended = True
-        is_wanted = job.copies_last_step or (job.keeps_checkpoints and self._checkpointer.embedding_step_by_optimizer)
+        is_wanted = self._checkpointer.saves_last_step
         if self._run_state.is_interrupted:  # the script may reach its end before a step could stop it
             is_cut_short = self._run_state.stop_overdue[0] or any(self._run_state.permanently_lost)
             is_wanted = self.global_end_status != _INTERRUPTED and not is_cut_short

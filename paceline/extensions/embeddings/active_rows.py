@@ -40,15 +40,13 @@ class ActiveRows:
     """The rows of an embedding that were looked up since the last step.
 
     The parameter ``weight`` has their values, and ``weight.grad`` their gradient. ``row_source`` is the whole table.
-    ``lookup_callback`` is called with the ids of each lookup, as the script passed them. ``save_callback`` is called
-    when the script exports the rows, or asks for the module's ``state_dict()``.
+    ``lookup_callback`` is called with the ids of each lookup, as the script passed them.
     """
 
     def __init__(self, weight: Tensor, row_source: RowSource) -> None:
         self.weight = weight
         self.row_source = row_source
         self.lookup_callback: Callable[[Tensor], None] | None = None
-        self.save_callback: Callable[[], None] = lambda: None
         self.ids = np.empty(0, np.int64)
         self._lookup_ids = self.ids
         self._lookup_counts: Array | None = None  # how often each of ``_lookup_ids`` occurred since the last step

@@ -14,6 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from paceline.core.worker import model_saves
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import active_rows
 from paceline.extensions.embeddings.graph_capture import graph_capture_error, is_capturing_graph, run_uncompiled
@@ -229,7 +230,7 @@ class Embedding(TableModule):
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
         destination.update({prefix + name: value for name, value in module_state_dict(self.window.row_source).items()})
-        self.window.save_callback()
+        model_saves.record_saved_rows()
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         _, _, missing, _, errors = args

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from paceline.core.checkpoint import safetensors
 from paceline.core.params.flat_layout import dtype_name, is_remote
 from paceline.core.process import file_sharing
+from paceline.core.worker import model_saves
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings.active_rows import ActiveRows
 from paceline.extensions.embeddings.export_file import LookupOptions, contiguous_bytes, write_export
@@ -45,8 +46,9 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
     dense = {name: _to_safetensors_entry(name, tensor) for name, tensor in dense_tensors(model).items()}
     file_sharing.current.record_save(Path(path))
     write_export(Path(path), tables, dense)
-    for table in embedding_modules_by_name(model).values():
-        table.window.save_callback()
+    model_saves.record_saved(dense_tensors(model))
+    for _ in tables:
+        model_saves.record_saved_rows()
 
 
 def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:

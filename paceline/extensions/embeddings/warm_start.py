@@ -16,7 +16,7 @@ from torch import Tensor, nn, optim
 
 from paceline.core.checkpoint.checkpoint_format import is_checkpoint_directory
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
-from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.checkpoints import store_with_newest_weights
 from paceline.core.checkpoint.hyper_parameters import InitialHyperparameters
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.errors import ConfigError
@@ -151,7 +151,9 @@ def _read_checkpoint(path: Path, with_states: bool) -> _SavedModel:
         num_rows = sum(metadata.num_rows for metadata in partitions)
         tables[name] = _SavedTable(partitions[0].spec, num_rows, partial(reader.iter_partitions, name))
         classes[name] = max(metadata.record_layout.optimizer_name for metadata in partitions)
-    if with_states:
+    if with_states and "optimizer" not in checkpoint.tensors:
+        warnings.warn(f"{checkpoint.path} has only weights; the dense parameters' optimizer begins anew", stacklevel=4)
+    elif with_states:
         names = {key: name for name, key in reader.dense_keys().items()}
         class_by_index = _optimizer_classes(checkpoint)
         for tensor_name, tensor in checkpoint.tensors.get("optimizer", {}).items():
@@ -163,13 +165,13 @@ def _read_checkpoint(path: Path, with_states: bool) -> _SavedModel:
 
 
 def _find_checkpoint(path: Path) -> LoadedCheckpoint:
-    checkpoints = CheckpointStore(path)
+    checkpoints = store_with_newest_weights(path)
     if is_checkpoint_directory(path):
         return checkpoints.load(path.resolve(), with_embeddings=False)
     if not checkpoints.list_checkpoint_paths():
         raise ConfigError(
             f"{path} is not a checkpoint, nor a run that has one",
-            why="a run that is done keeps none, unless --keep-checkpoints or --checkpoint-every is given",
+            why="a run whose script has saved the model keeps none without --keep-checkpoints or --checkpoint-every",
             fix=f"train with --keep-checkpoints 1, or give another path: ls {quote_word(str(path))}",
         )
     checkpoint = checkpoints.load(with_embeddings=False)

@@ -255,6 +255,12 @@ class _RemoteScriptState(ScriptState):
     def describe_parts(self, names: Sequence[str], *, is_last: bool) -> HostParts:
         return self._parts.describe(names, is_last=is_last)
 
+    def fetch_untrained_tensors(self) -> TensorsByKey:
+        """Leaves out the frozen parameters of other hosts' workers but the first, since they may be gigabytes."""
+        rank = self._context.rank
+        request = remote_messages.GetUntrainedTensors(not rank or bool(self._context.run_state.is_on_this_host[rank]))
+        return self._channel.inbox.take_packed("untrained", self._channel.call_worker(request).value)[1]
+
     def has_part(self, name: str) -> bool:
         return bool(self._parts.find_on_host([name]))
 

@@ -56,11 +56,11 @@ def test_embedding_only_model_can_diverge(runner: Runner) -> None:
 
 
 @pytest.mark.parametrize("habit", ["exports", "forgets"])
-def test_last_checkpoint_is_kept_only_if_rows_are_unsaved(runner: Runner, habit: str) -> None:
+def test_last_weights_are_kept_only_if_rows_are_unsaved(runner: Runner, habit: str) -> None:
     assert runner.paceline("run", "--workers", "2", RATINGS_SCRIPT, "stops", habit).code != 0
     done = runner.paceline("resume")
     assert done.code == 0, done.out + done.err
-    is_reported = "has not saved the rows" in done.out + done.err
+    is_reported = "/last-weights/step-" in done.out + done.err
     is_kept = runner.paceline("rows", "--output", "model.safetensors").code == 0
     assert is_reported == is_kept == (habit == "forgets")
 

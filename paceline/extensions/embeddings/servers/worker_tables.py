@@ -6,7 +6,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -18,16 +17,14 @@ from torch import Tensor, nn, optim
 from paceline.config import Job
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import unique_parameter_names
-from paceline.core.process.entrypoint import EMBEDDINGS_SAVED_FILE
 from paceline.core.process.run_in_fork import exit_fork_with_reason, is_script_copy
 from paceline.core.steps import clipping
 from paceline.core.worker.embedding_runtime import PLACEMENT_KEY
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, HostError
+from paceline.errors import ConfigError
 from paceline.extensions.embeddings.active_rows import ActiveRows, register_state_dict_hooks, trainable_active_rows
 from paceline.extensions.embeddings.id_prefetch import BatchIdPredictor
 from paceline.extensions.embeddings.local_rows import LocalRows
@@ -158,7 +155,6 @@ class WorkerEmbeddingTables(Extension):
             self._upload_or_await_initial_rows(table, reader.client)
             table.active_rows.row_source = table.remote_rows
             table.active_rows.lookup_callback = partial(self._id_predictor.learn_id_location, table.table_id)
-            table.active_rows.save_callback = self._record_rows_saved_by_script
         if self._worker.rank == 0 and not self._num_restarts:
             table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables[:3])
             if (num_more := len(optimizer_tables.tables) - 3) > 0:
@@ -197,15 +193,6 @@ class WorkerEmbeddingTables(Extension):
                     self._shared_rows[server] = SharedRows(server, files, self._worker.rank // hosts.count(host_id()))
                     self._client.local_handlers[server] = self._shared_rows[server].handle
                 self._shared_rows[server].open_group(commands[server])
-
-    def _record_rows_saved_by_script(self) -> None:
-        """Records that the script saves the rows itself. If it does not, the run keeps its last checkpoint and
-        warns."""
-        if self._owner_pid == os.getpid() and not self._runtime.is_closed:
-            # Ignore errors: the script must be able to save even if the run was aborted or its directory's disk is
-            # full.
-            with suppress(RunAbortedError, HostError):
-                self._runtime.embedding_calls.set_shared_value_if_absent(EMBEDDINGS_SAVED_FILE, b"1")
 
     def _report_tables_to_launcher(self) -> None:
         tables = [

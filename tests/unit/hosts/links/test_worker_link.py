@@ -18,6 +18,7 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.SetScriptState(None),
     remote_messages.GetInitialParameters(),
     remote_messages.GetFinalWeights(),
+    remote_messages.GetUntrainedTensors(with_parameters=True),
     remote_messages.GetCallSite(),
     remote_messages.GetChecksums("state/0", 0, 64),
     remote_messages.FindPart(["part-0a.safetensors"]),

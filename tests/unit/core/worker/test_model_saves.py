@@ -1,0 +1,30 @@
+"""A model counts as saved only if tensors like all its trainable parameters were."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+import torch
+from torch import nn
+
+from paceline.core.worker import model_saves
+
+
+@pytest.mark.parametrize(
+    ("choose", "is_saved"),
+    [
+        (lambda model: model, True),
+        (lambda model: {"epoch": 3, "model": model.state_dict()}, True),
+        (lambda model: [each.half() for each in model[1].parameters()], True),
+        (lambda model: model[1].weight, False),
+        (lambda model: {"losses": [0.5] * 1000, "predictions": torch.zeros(1000, 2)}, False),
+    ],
+)
+def test_trainable_parameters_must_be_saved(choose: Callable[[nn.Sequential], object], is_saved: bool) -> None:
+    model = nn.Sequential(nn.Linear(4, 3).requires_grad_(False), nn.Linear(3, 2))
+    model_saves.forget_saves()
+    model_saves.record_saved(choose(model))
+    assert model_saves.are_saved(model.parameters()) == is_saved
+    model_saves.forget_saves()
+    assert not model_saves.are_saved(model.parameters())
