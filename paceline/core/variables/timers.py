@@ -134,7 +134,8 @@ def _read_parts(value: Any) -> Mapping[Any, Any]:
 
 def _find(scopes: Mapping[str, VariableScope], path: _Path) -> tuple[Any, Any]:
     """Returns the owner of the value at a path, and the value; that is None if the path leads nowhere."""
-    owner, value = None, scopes.get(path[0])
+    owner = None
+    value: Any = scopes.get(path[0])
     for key in path[1:]:
         owner, value = value, _read_parts(value).get(key)
     return owner, value
