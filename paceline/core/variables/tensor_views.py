@@ -73,6 +73,18 @@ def share_memory(tensor: Any, base: Any, view: TensorView) -> None:
         tensor.data = part
 
 
+def overwrite_in_place(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    """Gives a tensor these values, which its views then have too. A pending backward pass still works."""
+    with torch.inference_mode(tensor.is_inference()):
+        if not (is_plain_dense(tensor) and (tensor.shape, tensor.dtype) == (values.shape, values.dtype)):
+            tensor.data = values
+        elif not np.array_equal(as_byte_array(tensor), as_byte_array(values)):  # a constant may be read-only
+            if 0 in tensor.stride():  # expanded, so its elements cannot differ
+                tensor.data = values.to(tensor.device)
+            else:
+                tensor.data.copy_(values)
+
+
 def offset_within(tensor: torch.Tensor, base: torch.Tensor) -> int | None:
     """For two tensors of one storage, returns where ``tensor`` begins in ``base``; None if it does not lie within."""
     offset = int(tensor.storage_offset() - base.storage_offset())

@@ -166,7 +166,7 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         if torch.is_grad_enabled():
             trainer.remember_outputs([leaf for leaf in iter_leaves(output) if isinstance(leaf, Tensor)])
             if trainer.is_exact:
-                trainer.log.remember_tensors(self._buffer_broadcaster.differing_buffers())
+                trainer.log.remember_buffers(self._buffer_broadcaster.differing_buffers())
 
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
         outside_compilation(before_forward, self, (args, kwargs))

@@ -43,6 +43,7 @@ from paceline.extensions.ddp.plain_models import PlainModels
 from paceline.extensions.ddp.recorded_seeds import SeedRecorder
 from paceline.extensions.ddp.refusals import require_torch_groups
 from paceline.extensions.ddp.replay_differences import ReplayDifferences, ReplayedSteps
+from paceline.extensions.ddp.replay_failures import raise_for_wrong_copies
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replay_report import ReplayReport
 from paceline.extensions.ddp.replay_warnings import ReplayWarnings
@@ -361,7 +362,7 @@ class DdpWorker(Worker):
             averager.before_step()
             self.has_true_outputs &= averager.averages.has_true_values
         self._loaders.count_epoch_at_step()
-        self.log.remember_tensors(
+        self.log.remember_buffers(
             [each for each in self._plain_models.buffers() if each.nbytes <= MAX_RECORDED_OUTPUT_BYTES]
         )
         self.log.remember_tensors(self._metric_states.tensors())
@@ -542,6 +543,8 @@ class DdpWorker(Worker):
         if not self.log.has_steps_to_replay:
             self._data_check.after_replay(self._snapshotter.other_constants)
             refuse_other_state(self.runtime, self._snapshotter.differing_names)
+            if self.job.workers == 1 and not self.log.is_resumed:
+                raise_for_wrong_copies(differences)
             # Only a checkpoint at ``sync`` has edits, and only if worker 0 has saved it itself, not through a proxy.
             is_resumed = self._lockstep.count_checkpoint_steps() is not None
             is_writer_local = self.rank > 0 or isinstance(self._lockstep, LockstepRuntime)

@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 import torch
 from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.patches import patch_list
@@ -95,6 +96,13 @@ class TrackedIndices:
         for number, batch_indices in itertools.islice(numbered, num_skipped, None):
             self.recent_indices.append((number, batch_indices))
             yield batch_indices
+
+
+def has_untracked_iterator(value: object) -> bool:
+    """True for a loader that has made torch's iterator without ``DataLoader.__iter__``, as that of Ultralytics does."""
+    return issubclass(type(value), DataLoader) and any(
+        name != "_iterator" and issubclass(type(each), _BaseDataLoaderIter) for name, each in vars(value).items()
+    )
 
 
 def synchronize_samplers(loader: DataLoader[Any], state: SamplerState | None) -> SamplerState:

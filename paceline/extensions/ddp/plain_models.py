@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from paceline.core.data.sample_count import iter_leaves
 from paceline.core.interpreter.live_objects import list_instances
+from paceline.core.variables.tensor_views import overwrite_in_place
 from paceline.extensions.ddp.data_parallel import outside_compilation
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 
@@ -77,7 +78,7 @@ class PlainModels:
                 stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(tensor))
             yield
             for buffer, value in buffers:
-                buffer.data = value
+                overwrite_in_place(buffer, value)
 
     def _call_observed(self, model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         outside_compilation(self._before_forward, (args, kwargs))

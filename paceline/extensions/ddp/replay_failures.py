@@ -9,7 +9,9 @@ import zlib
 
 from paceline.core.checkpoint.resume_refusal import OTHER_DATA_MESSAGE
 from paceline.core.process.user_traceback import format_user_error_location
+from paceline.core.restart.restore_report import format_variable_path, quote_names
 from paceline.errors import ConfigError, PacelineError, ReplayError, SkipError
+from paceline.extensions.ddp.replay_differences import ReplayDifferences
 from paceline.extensions.ddp.replay_log import ReplayLog
 
 _SCRIPT_ERROR_VALUE = "an error of the script"
@@ -40,3 +42,14 @@ def raise_for_fallback(error: Exception, log: ReplayLog, rank: int) -> None:
         raise SkipError(what, why=why, fix=fix) from error
     if not log.is_resumed:
         raise ReplayError(what, why=why, fix=fix) from error
+
+
+def raise_for_wrong_copies(differences: ReplayDifferences) -> None:
+    """Raises ReplayError, to restart from the last checkpoint, if the only worker's replay has provably got a copy of
+    the weights wrong, such as a moving average."""
+    if paths := [path for key, path in differences.copy_path_by_key.items() if key in differences.wrong_keys]:
+        raise ReplayError(
+            f"the restarted script cannot compute {quote_names(dict.fromkeys(map(format_variable_path, paths)))} again",
+            why="it follows from earlier weights, which no other worker has, so the later steps are trained again",
+            fix="paceline resume",
+        )

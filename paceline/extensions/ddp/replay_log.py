@@ -17,6 +17,7 @@ from paceline.core.params.step_collectives import collectives_error, stepping_cl
 from paceline.core.process import file_sharing
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense
+from paceline.core.variables.tensor_views import overwrite_in_place
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.errors import ConfigError, ReplayError, format_warning
 from paceline.extensions.ddp import history
@@ -316,11 +317,18 @@ class ReplayLog:
 
     def remember_tensors(self, tensors: Sequence[Tensor]) -> None:
         """Records the tensors' values. A replay restores the recorded values instead, since its weights are newer."""
+        self._remember(tensors, overwrite_tensor)
+
+    def remember_buffers(self, buffers: Sequence[Tensor]) -> None:
+        """Like ``remember_tensors``, but the buffers keep their memory, since a moving average may hold views of it."""
+        self._remember(buffers, _overwrite_buffer)
+
+    def _remember(self, tensors: Sequence[Tensor], overwrite: Callable[[Tensor, bytes], None]) -> None:
         for tensor in filter(is_plain_dense, tensors):
             if not self.is_replaying:
                 self._step_tensors.append(tensor.detach().clone())
             elif self._replayed_tensors:
-                overwrite_tensor(tensor, self._replayed_tensors.popleft())
+                overwrite(tensor, self._replayed_tensors.popleft())
 
     @property
     def next_evaluation_outputs(self) -> Sequence[bytes]:
@@ -452,6 +460,11 @@ def overwrite_tensor(tensor: Tensor, data: bytes) -> None:
     if len(data) == tensor.nbytes and not isinstance(tensor, torch.nn.Parameter):
         with torch.inference_mode(tensor.is_inference()):
             tensor.data = torch.empty_like(tensor).copy_(tensor_from_bytes(data, tensor))
+
+
+def _overwrite_buffer(buffer: Tensor, data: bytes) -> None:
+    if len(data) == buffer.nbytes and not isinstance(buffer, torch.nn.Parameter):
+        overwrite_in_place(buffer, tensor_from_bytes(data, buffer))
 
 
 def tensor_to_bytes(tensor: Tensor) -> bytes:

@@ -45,7 +45,12 @@ from paceline.errors import ConfigError
 from paceline.extensions.ddp.data_parallel import BufferBroadcaster
 from paceline.extensions.ddp.history import ScriptSnapshot, split_state
 from paceline.extensions.ddp.libraries import is_library_machinery
-from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
+from paceline.extensions.ddp.loader_positions import (
+    LoaderPosition,
+    LoaderTracker,
+    TrackedBatches,
+    has_untracked_iterator,
+)
 from paceline.extensions.ddp.replay_differences import ReplayDifferences, ReplayedSteps, RestoredValues
 from paceline.extensions.ddp.script_position import ScriptPosition, find_script_position, is_suspended_in_script
 from paceline.extensions.ddp.variable_owners import (
@@ -233,6 +238,7 @@ class ScriptSnapshotter:
             *(f"the generator {each.__qualname__}" for each in generators if not self._position.has_generator(each)),
             *("itertools.cycle" for each in values if type(each) is itertools.cycle),
             *("itertools.islice" for each in slices if each not in self._position.held_iterators),
+            *(f"the iterator that {type(each).__name__} keeps" for each in values if has_untracked_iterator(each)),
             *["a loader that another thread reads"] * self._loaders.is_read_by_thread,
         ]
 

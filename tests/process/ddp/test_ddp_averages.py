@@ -50,8 +50,15 @@ def test_averages_survive_two_kills(kills: str, num_ranks: int, runner: Runner) 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kills", "num_ranks"), [("0:15 1:15", 2), ("0:20", 2), ("0:15", 1)])
+@pytest.mark.parametrize(("kills", "num_ranks"), [("0:15 1:15", 2), ("0:20", 2)])
 def test_averages_are_named_if_no_rank_can_give_them(kills: str, num_ranks: int, runner: Runner) -> None:
     _, warnings, output = run_with_kills(runner, kills, num_ranks)
     assert ["`copied`" in warning for warning in warnings] == [True] * len(kills.split()), output
     assert "has copied" not in output
+
+
+@pytest.mark.long
+def test_only_worker_trains_again_to_get_its_averages_right(runner: Runner) -> None:
+    results, warnings, output = run_with_kills(runner, "0:15", 1)
+    assert_shared_averages_are_right(results)
+    assert (warnings, "cannot compute `copied`" in output) == ([], True), output

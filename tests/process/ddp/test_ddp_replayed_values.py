@@ -85,6 +85,41 @@ def test_moving_average_survives_ctrl_c(num_ranks: int, runner: Runner) -> None:
     assert results == pytest.approx([RIGHT_MOVING_AVERAGE] * num_ranks)
 
 
+AVERAGED_VIEWS = """
+module.register_buffer("count", torch.zeros(1))
+views = list(module.state_dict().values())
+sums = [torch.zeros_like(view) for view in views]
+for step in range(20):
+    module.count += 1
+    train_step()
+    for total, view in zip(sums, views):
+        total += view
+finish([total.item() for total in sums])
+"""
+OWN_ITERATOR = """
+class Loader(torch.utils.data.DataLoader):
+    def take(self):
+        self.batches = getattr(self, "batches", None) or self._get_iterator()
+        return next(self.batches).item()
+
+loader, rows = Loader(range(99)), []
+for step in range(20):
+    rows.append(loader.take())
+    train_step()
+finish(rows)
+"""
+
+
+@pytest.mark.slow
+def test_views_of_buffers_follow_them_through_ctrl_c(runner: Runner) -> None:
+    assert read_results(stop_and_resume(runner, AVERAGED_VIEWS, 1)) == [[sum(range(21))] * 2]
+
+
+@pytest.mark.long
+def test_loader_with_own_iterator_continues_at_its_batch(runner: Runner) -> None:
+    assert read_results(stop_and_resume(runner, OWN_ITERATOR, 1)) == [list(range(20))]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("pace", ["sync", "local:5"])
 def test_moving_average_survives_periodic_checkpoint(pace: str, runner: Runner) -> None:

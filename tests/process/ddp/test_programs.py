@@ -10,6 +10,7 @@ import signal
 import pytest
 
 from tests.support.ddp.commands import (
+    ISOLATED_PROGRAMS,
     PROGRAMS,
     RARE_PROGRAMS,
     Oracle,
@@ -98,6 +99,20 @@ def test_fastai_falls_back_and_ends_as_under_torchrun(fault: str, runner: Runner
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("fault", ["undisturbed", "resume_and_kill"])
+@pytest.mark.parametrize("num_workers", [1, 2])
+@pytest.mark.parametrize("program", ISOLATED_PROGRAMS)
+def test_saved_models_are_as_without_paceline(
+    program: str, num_workers: int, fault: str, runner: Runner, oracle: Oracle
+) -> None:
+    faults, output, running = train(runner, program, num_workers, fault)
+    assert_finished(ended := running.end(), faults)
+    expected = oracle(program, 0 if num_workers == 1 else num_workers)
+    assert_close(read_outcome(runner.cwd), expected, tolerance=1e-3)  # Ultralytics saves float16
+    assert "may differ" not in output + ended.err, output + ended.err
+
+
+@pytest.mark.long
 def test_fastai_stops_and_says_that_it_has_no_checkpoint(runner: Runner) -> None:
     _, output, running = train(runner, "fastai_learner.py", 2, "resume", "--process-groups", "torch")
     assert "no checkpoint is saved" in output
@@ -105,7 +120,12 @@ def test_fastai_stops_and_says_that_it_has_no_checkpoint(runner: Runner) -> None
 
 
 @pytest.mark.parametrize(
-    "programs", [pytest.param(PROGRAMS, marks=pytest.mark.slow), pytest.param(RARE_PROGRAMS, marks=pytest.mark.long)]
+    "programs",
+    [
+        pytest.param(PROGRAMS, marks=pytest.mark.slow),
+        pytest.param(RARE_PROGRAMS, marks=pytest.mark.long),
+        *(pytest.param({name: names}, marks=pytest.mark.long, id=name) for name, names in ISOLATED_PROGRAMS.items()),
+    ],
 )
 def test_manual_lists_tested_versions(programs: dict[str, list[str]]) -> None:
     manual = (ROOT / "docs/compatibility.md").read_text()

@@ -52,6 +52,8 @@ RARE_PROGRAMS = {
     "torchtune_recipe.py": ["torchtune", "torchdata"],
     "trainer_qlora.py": ["bitsandbytes"],
 }
+# `make programs` installs each of these into an environment of its own, since their packages would break the others.
+ISOLATED_PROGRAMS = {"ultralytics_detector.py": ["ultralytics"], "swift_lora.py": ["ms-swift"]}
 TIMEOUT_S = 200.0
 _MAX_TORCHRUN_ATTEMPTS = 4
 _LIBRARIES = {
@@ -63,6 +65,7 @@ _LIBRARIES = {
     "one_process_job.py": ["transformers", "accelerate", "lightning", "trl"],
     **PROGRAMS,
     **RARE_PROGRAMS,
+    **ISOLATED_PROGRAMS,
 }
 _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "PYTHONHASHSEED": "0"}
 
