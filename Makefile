@@ -98,15 +98,25 @@ MAKE_OVERLAY = $(BIN)/python -m venv --clear --without-pip $(1); \
 	  > "$$(echo $(1)/lib/python*/site-packages)/pinned.pth"
 TRACKERS := .cache/trackers
 PROGRAMS := .cache/programs
+ULTRALYTICS := .cache/ultralytics
+SWIFT := .cache/swift
 
-# Not in .venv, where Transformers and PEFT would import bitsandbytes and torchao in every test. The last two packages
-# come without their dependencies for images, text and downloads.
+# Not in .venv, where Transformers and PEFT would import bitsandbytes and torchao in every test. fastai and torchtune
+# come without their dependencies for images, text and downloads. Ultralytics and ms-swift get environments of their own:
+# PyPI's torchvision cannot be imported beside a CPU build of torch, and ms-swift needs an older Transformers.
 programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
 	@$(call MAKE_OVERLAY,$(PROGRAMS))
 	@$(PROGRAMS)/bin/python -m pip install -qq --no-compile -c constraints.txt -e '.[test-programs]'
 	@$(PROGRAMS)/bin/python -m pip install -qq --no-compile -c constraints.txt --no-deps fastai torchtune
 	@$(PROGRAMS)/bin/python -m pytest --numprocesses $(CORES) --dist worksteal -m "" tests/process/ddp/test_programs.py \
 	  tests/process/test_recipes.py $(ARGS)
+	@$(call MAKE_OVERLAY,$(ULTRALYTICS))
+	@$(ULTRALYTICS)/bin/python -m pip install -qq --no-compile --no-deps ultralytics==8.4.190 ultralytics-thop \
+	  'torchvision==0.28.*' opencv-python-headless polars==2.2.0 polars-runtime-32==2.2.0
+	@$(ULTRALYTICS)/bin/python -m pytest -m "" tests/process/ddp/test_programs.py -k ultralytics
+	@$(call MAKE_OVERLAY,$(SWIFT))
+	@$(SWIFT)/bin/python -m pip install -qq --no-compile $$(grep '^torch==' constraints.txt) ms-swift==4.6.0
+	@$(SWIFT)/bin/python -m pytest -m "" tests/process/ddp/test_programs.py -k swift
 
 # Not in .venv, where other libraries would find the trackers and log to them in later tests.
 trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflow and Trackio
