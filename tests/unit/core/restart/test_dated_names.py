@@ -67,7 +67,7 @@ def test_other_time_is_not_replayed(setup: Callable[[], Any]) -> None:
     assert start(setup)[1] == {}
 
 
-def test_datetime_keeps_its_class_and_its_methods_are_restored() -> None:
+def test_datetime_class_is_kept_and_patches_are_undone() -> None:
     before = datetime.isoformat, time.time
     (rebuilt_class, during), _ = start(lambda: (datetime.now().__reduce__()[0], datetime.isoformat))
     assert rebuilt_class is datetime
