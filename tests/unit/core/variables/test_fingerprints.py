@@ -65,7 +65,7 @@ def run_script(setup: str, code: str) -> tuple[Fingerprinter, Fingerprint]:
         ("images.root = 'hard'", "images.root", False),
     ],
 )
-def test_unsaved_change_is_named_alike_in_every_process(code: str, name: str, ends_restart: bool) -> None:
+def test_unsaved_change_has_same_name_and_hash_in_every_process(code: str, name: str, ends_restart: bool) -> None:
     changed, unchanged = fingerprint_after(code), fingerprint_after("")
     assert changed.find_changes(unchanged) == [name]
     assert changed.find_differences(unchanged) == [name] * ends_restart
@@ -97,7 +97,7 @@ def test_copy_in_place_of_shared_memory_ends_restart() -> None:
 
 
 @pytest.mark.parametrize("code", ["model[0].register_forward_hook(print)", "data.indices = [1]"])
-def test_change_that_restarted_script_makes_in_its_setup_is_recognized(code: str) -> None:
+def test_change_in_setup_of_restarted_script_is_recognized(code: str) -> None:
     (name,) = (saved := fingerprint_after(code)).hashes_by_name
     assert [run_script(setup, "")[0].was_set_up_like(saved, name) for setup in (code, "")] == [True, False]
 
