@@ -132,11 +132,16 @@ def fetch_script_files(
         name
         for name, _, mtime_ns, *_ in entries
         if log.is_last_version(name, mtime_ns) or log.has_grown(name, mtime_ns)
-        if not os.path.exists(path := log.locate(name)) or path.stat().st_mtime_ns < stop_ns
+        if not _is_later_file(log, name, stop_ns)
     }
     files = place_staged_files(staging, [entry.name for entry in entries], log, saved_names=saved_names)
     files.skipped = [name.decode(errors="replace") for name in offered.skipped]
     return files
+
+
+def _is_later_file(log: SavedFileLog, name: str, stop_ns: float) -> bool:
+    path = log.locate(name)
+    return os.path.exists(path) and (ns := path.stat().st_mtime_ns) >= stop_ns and not log.is_superseded(name, ns)
 
 
 def _has_saved_version(log: SavedFileLog, entry: FileEntry) -> bool:
@@ -176,7 +181,7 @@ def place_staged_files(
                 _move(staged, target)
                 files.placed.append(target)
                 continue
-        files.held_back.append(_move_aside(staged, log.roots["run"] / FETCHED_DIRECTORY, name))
+        files.held_back.append(_move_to_directory(staged, log.roots["run"] / FETCHED_DIRECTORY, name))
     shutil.rmtree(staging, ignore_errors=True)
     return files
 
@@ -196,11 +201,11 @@ def _make_room(name: str, staged: Path, log: SavedFileLog, files: FetchedFiles, 
     if is_saved and (_is_start_of(target, staged) or log.is_superseded(name, os.lstat(target).st_mtime_ns)):
         return True
     if is_saved and not is_outside:
-        files.replaced.append(_move_aside(target, log.roots["run"] / REPLACED_DIRECTORY, name))
+        files.replaced.append(_move_to_directory(target, log.roots["run"] / REPLACED_DIRECTORY, name))
     return is_saved and not is_outside
 
 
-def _move_aside(source: Path, directory: Path, name: str) -> Path:
+def _move_to_directory(source: Path, directory: Path, name: str) -> Path:
     first = directory / name.partition("/")[2]
     paths = itertools.chain([first], (Path(f"{first}.{number}") for number in itertools.count(2)))
     target = next(path for path in paths if not os.path.lexists(path) or _has_same_content(source, path))

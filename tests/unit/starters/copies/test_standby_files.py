@@ -133,7 +133,7 @@ def test_withheld_hidden_and_foreign_files_stay(first: Machine, standby: Machine
     assert list_missing_weights(standby.roots, is_after_last_step=False) == [standby.work / "own-data.pt"]
 
 
-def test_standby_keeps_what_its_workers_and_its_user_have_written(first: Machine, standby: Machine) -> None:
+def test_standby_keeps_files_of_own_workers_and_of_user(first: Machine, standby: Machine) -> None:
     standby.write("best.pt", "last week's")
     for name in ("best.pt", "log.txt"):
         first.save(name, "first")
@@ -143,7 +143,7 @@ def test_standby_keeps_what_its_workers_and_its_user_have_written(first: Machine
     assert standby.files == {"best.pt": "first", "log.txt": "own", "runs/a/replaced/best.pt": "last week's"}
 
 
-def test_weights_that_came_too_late_are_named_and_not_replaced_by_older_ones(first: Machine, standby: Machine) -> None:
+def test_late_weights_are_reported_and_not_replaced_by_older_version(first: Machine, standby: Machine) -> None:
     first.save("best.pt", "epoch 1")
     first.send_to(standby)
     first.save("best.pt", "epoch 2")
@@ -179,7 +179,7 @@ def test_first_machine_gets_final_files_at_their_paths_and_loses_none(first: Mac
     }
 
 
-def test_outside_the_project_a_file_replaces_only_its_earlier_version(
+def test_outside_the_project_a_file_replaces_only_an_earlier_version(
     first: Machine, standby: Machine, tmp_path: Path
 ) -> None:
     first.save(f"{tmp_path}/out/best.pt", "epoch 1")
@@ -193,7 +193,7 @@ def test_outside_the_project_a_file_replaces_only_its_earlier_version(
     assert texts == {"best.pt": "final", "own.pt": "the user's", "new.pt": "final"}
 
 
-def test_moved_rank_finds_its_lookups_and_logs_in_copy_of_project(
+def test_moved_rank_finds_lookups_and_logs_in_copy_of_project(
     first: Machine, standby: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for old, new in itertools.permutations((first, standby)):
