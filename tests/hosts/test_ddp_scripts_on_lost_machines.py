@@ -114,7 +114,7 @@ def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle:
     gate.await_ranks(3)
     assert "10.77.0.2 continues from the checkpoint of step 14 with 3 workers" in machines.events(1)
     assert "worker 0 moves from 10.77.0.1 to 10.77.0.2" in machines.events(1)
-    assert "warning: the files that worker 0 has written on 10.77.0.1 are missing" in machines.events(1)
+    assert "are missing" not in machines.events(1)
     machines.lose(2)
     gate.open()
     machines.await_all_exited()

@@ -41,6 +41,7 @@ from paceline.config.forwarded_variables import require_forwarded_variables
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.launcher.run_files import write_errors_as_host_error
 from paceline.core.process.entrypoint import MODULE_FLAG, Script, find_command
 from paceline.core.process.file_snapshot import (
     SNAPSHOT_DOCUMENT,
@@ -55,10 +56,11 @@ from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
 from paceline.report.old_notices import has_subkind
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs, read_run_directory
 from paceline.run.local_launch import launch_locally
-from paceline.run_lock import is_locked, still_running_error
+from paceline.run_lock import AGENTS_DIRECTORY, is_locked, still_running_error
 from paceline.starters.copies.job_identity import JobIdentity, identify_job, identify_saved_run, other_job_warning
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.saved_runs import latest_saved_run, run_matches_script
+from paceline.starters.copies.standby_files import install_saved_files, standby_files_directory
 from paceline.starters.copies.store_download import fetch_run
 from paceline.starters.ssh.part_fetching import fetch_parts_for_resume
 from paceline.store_address import check_store_address, is_address
@@ -104,9 +106,20 @@ def _resume(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summar
     checkpoint = _load_checkpoint(run_files)
     if show.dry_run:
         return dry_run(job, program, settings, show)
+    _install_standby_files(run_files.directory)
     has_same_limits = all(getattr(job, name) == run_files.read_setting(name) for name in ("epochs", "steps"))
     is_done = run_files.status == "done" and has_same_limits
     return train_from_checkpoint(job, program, show, engine, checkpoint, is_done=is_done)
+
+
+def _install_standby_files(directory: Path) -> None:
+    """Puts in place the script's files that came with the checkpoint, if this machine was the standby."""
+    for agent in directory.glob(f"{AGENTS_DIRECTORY}/*/"):
+        if standby_files_directory(agent).is_dir():
+            with write_errors_as_host_error(directory):
+                files = install_saved_files(agent, {"work": Path.cwd(), "run": directory})
+            if files.replaced:
+                print_to_stderr(f"your older files are kept: {format_names(map(os.path.relpath, files.replaced))}")
 
 
 def _fetch_newest_checkpoint(run_files: RunDirectoryContents, job: Job) -> RunDirectoryContents:

@@ -10,7 +10,7 @@ from functools import partial
 from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.hosts.cluster_membership import ActivateMember, FreeRank, RemoveMember
-from paceline.protocol.hosts.member_table import Member, MemberState
+from paceline.protocol.hosts.member_table import FIRST_HOST, Member, MemberState
 from paceline.starters.agent.cluster_monitor import ClusterMonitor
 from paceline.starters.launcher_client import LauncherClient
 
@@ -168,7 +168,7 @@ class RankTracker:
             launcher.enqueue(moved)
         if old != new:
             launcher.notify_user(f"worker {rank} moves from {old} to {new}, and uses that machine's files")
-        if old != new and not rank:
+        if old != new and not rank and former.id != FIRST_HOST:  # the standby has the first machine's files
             what = f"the files that worker 0 has written on {old} are missing, unless {new} shares them"
             why = "a script that loads one, as the Trainer does with load_best_model_at_end, gets another result"
             launcher.notify_user(format_warning(what, why=why, fix=f"copy them to {new} before the script needs them"))
