@@ -87,7 +87,7 @@ def test_leased_schedule_ends_on_worker_that_gets_no_more_batches(runner: Runner
 
 # The time for snapshots is spent in the first epoch. Step 9 is the last before an evaluation.
 EVALUATED_LOOP = """
-held_out = run.wrap(torch.utils.data.DataLoader(range(4)))
+held_out, short = run.wrap(torch.utils.data.DataLoader(range(4)), torch.utils.data.DataLoader(range(6)))
 total, history = 0.0, []
 
 def train(x):
@@ -122,6 +122,12 @@ EPOCHS = {
         train(next(batches))
     evaluate()
 """,
+    "two loaders": """
+    few, many = iter(short), iter(loader)
+    for _ in range(3):
+        train(next(few) + next(many))
+    evaluate()
+""",
     "within": """
     for x in loader:
         train(x)
@@ -136,6 +142,7 @@ EPOCHS = {
     [
         pytest.param("break", "--workers 2", marks=pytest.mark.slow),
         pytest.param("next", "--workers 2 --pace local:3", marks=pytest.mark.long),
+        pytest.param("two loaders", "--workers 2", marks=pytest.mark.long),
         pytest.param("within", "--workers 2", marks=pytest.mark.long),
         pytest.param("break", "--workers 2 --checkpoint-every 9", marks=pytest.mark.long),
         pytest.param("break", "--hosts localhost:2 --checkpoint-every 9", marks=pytest.mark.long),

@@ -177,7 +177,7 @@ class TrainingTermination:
             self.end_training(reason)
 
     def _let_checkpoint_await_snapshot(self, contributors: Sequence[int]) -> None:
-        if self._progress.script_position.is_training and self._job.save_variables and self._checkpointer.is_due:
+        if self._job.save_variables and self._checkpointer.is_due:
             self._checkpointer.awaits_snapshot = len(contributors) >= self._run_state.desired_workers
 
     def local_step_stop_reason(self) -> str | None:
