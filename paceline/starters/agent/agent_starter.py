@@ -134,7 +134,7 @@ class AgentStarter:
             self._list_host_ids(),
             config.job_key_hex,
             config.hash_seed,
-            may_add_hosts=self._can_grow,
+            may_add_hosts=has_other_hosts,  # a lost machine may return, and get its ranks back
             min_planned_workers=self._count_planned_workers(),
         )
         self._exit_stack.callback(self._tasks.close)

@@ -239,10 +239,21 @@ class FaultyRun:
                 self.problems.append("hang: the first machine's command does not end")
             elif self._commands[0].exit_code != 0 and not self._was_command_ended_by_reboot():
                 self.problems.append(f"exit: {self.describe_command()}")
+        if self._plan.starter == "invite":
+            self._end_late_guests()
         if not self._poll(lambda: not self._list_processes(self.online), scaled_timeout(_COMMAND_S / 2)):
             self.problems.append(f"left: {self._list_processes(self.online)}")
         if 0 in self.online and any(note["is_main"] and note["machine"] for note in self._find("end")):
             self._user.type("paceline runs show").wait_for_exit()  # fetches the results
+
+    def _end_late_guests(self) -> None:
+        """An invited machine that has missed the run's end waits for a resume, until its user presses Ctrl-C."""
+        late = self.online - {0} - {note["machine"] for note in self._find("end")}
+        commands = [self._commands[guest] for guest in late & self._commands.keys()]
+        self._poll(lambda: all(command.has_ended for command in commands), 5)
+        for command in commands:
+            if not command.has_ended:
+                command.press_ctrl_c()
 
     def _was_command_ended_by_reboot(self) -> bool:
         has_rebooted = any(fault.kind in REBOOTS and fault.machine == 0 for fault in self._plan.faults)
