@@ -250,9 +250,9 @@ class FaultyRun:
         """An invited machine that has missed the run's end waits for a resume, until its user presses Ctrl-C."""
         late = self.online - {0} - {note["machine"] for note in self._find("end")}
         commands = [self._commands[guest] for guest in late & self._commands.keys()]
-        self._poll(lambda: all(command.has_ended for command in commands), 5)
-        for command in commands:
-            if not command.has_ended:
+        for _ in range(2):  # the first Ctrl-C waits for the end of a step
+            self._poll(lambda: all(command.has_ended for command in commands), 5)
+            for command in (each for each in commands if not each.has_ended):
                 command.press_ctrl_c()
 
     def _was_command_ended_by_reboot(self) -> bool:
