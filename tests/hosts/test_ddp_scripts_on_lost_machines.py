@@ -122,6 +122,22 @@ def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle:
     assert local_ranks(machines) == {(rank, "0", "1", rank) for rank in "012"}
 
 
+def test_first_host_gets_rank_back_from_only_other_host(machines: Machines, oracle: Oracle) -> None:
+    expected = oracle("ddp_loop.py", 2)
+    gate = Gate(machines, "ddp_loop.py", step=17)
+    machines.paceline(0, "run", "--hosts", "localhost,10.77.0.2", "--checkpoint-every", "14", "ddp_loop.py")
+    gate.await_ranks(2)
+    machines.wait(lambda: any(machines.working_directories[1].glob("runs/*/checkpoints/step-*")), "a copy")
+    machines.hosts[0].unplug()
+    gate.move_to(30)
+    gate.await_ranks(2)
+    machines.hosts[0].plug()
+    machines.wait(lambda: "worker 1 moves from 10.77.0.2 to 10.77.0.1" in machines.events(1), "the move")
+    gate.open()
+    machines.await_all_exited()
+    assert_ranks_match(machines, [1, 0], expected)
+
+
 def test_run_without_standby_waits_for_lost_host(machines: Machines) -> None:
     gate = Gate(machines, "ddp_loop.py", step=17)
     running = start_run(machines, "ddp_loop.py", "--standby", "none", "--reconnect-timeout", "1")

@@ -6,7 +6,7 @@ import time
 
 import torch
 from notes import checksum, compute_for, note
-from problems import Regression
+from problems import BATCH_SIZE, Regression
 from settings import BATCH_S, NUM_EVALUATED, NUM_SAMPLES, WIDTH, Settings
 from torch.utils.data import TensorDataset
 
@@ -24,7 +24,7 @@ def train_epoch(epoch, model, optimizer, scheduler, loader, rank):
     num_steps = 0
     for number, batch in enumerate(loader, 1):
         loss = problem.compute_loss(model, batch)
-        compute_for(BATCH_S)
+        compute_for(BATCH_S * len(batch[0]) / BATCH_SIZE)
         (loss / settings.accumulated).backward()
         note("batch", epoch=epoch, epochs_done=epoch - 1 + number / len(loader), samples=batch[0].tolist())
         if number % settings.accumulated == 0 or number == len(loader):
