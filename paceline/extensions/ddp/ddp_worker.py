@@ -541,6 +541,7 @@ class DdpWorker(Worker):
         count = 0 if self.log.has_steps_to_replay else self.log.num_steps - self._restored_step
         differences = self._check_replayed_steps(count, steps[-1].checksums) if count else ReplayDifferences()
         if not self.log.has_steps_to_replay:
+            self._snapshotter.restore_timers(was_stopped=self.log.is_resumed)
             self._data_check.after_replay(self._snapshotter.other_constants)
             refuse_other_state(self.runtime, self._snapshotter.differing_names)
             if self.job.workers == 1 and not self.log.is_resumed:

@@ -33,6 +33,7 @@ from paceline.core.variables.moved_devices import (
 )
 from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rng_states, global_rngs, set_rng_state
 from paceline.core.variables.setup_texts import MISSING_TEXT_REASON
+from paceline.core.variables.timers import SavedTimer
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import MISMATCH_REASON, NOT_SAVED_REASON
@@ -77,6 +78,7 @@ class _SavedScript(msgspec.Struct, frozen=True):
     # The variables with a library's object from a loader's latest batch: (path, index of the loader, of the object).
     batch_parts: list[tuple[tuple[Scalar, ...], int, int]] = []
     initial_checksums: dict[str, int] = {}  # of the variables with tensors, at the first snapshot
+    timers: dict[int, SavedTimer] = {}
 
 
 class SavedOptimizer(HasOptimizer, Protocol):
@@ -119,6 +121,7 @@ class ScriptSnapshotter:
         self.watched = WatchedValues(models, self._find_position)
         self.inexact_copies = dict[int, VariablePath]()  # the watched copies that await another rank's values
         self._restored_values: RestoredValues | None = None
+        self._saved_timers = dict[int, SavedTimer]()
         self.other_constants = list[str]()  # after a restore: the tensors that no step has changed, but that differ
 
     def _new_capture(self) -> ValueCapture:
@@ -207,6 +210,7 @@ class ScriptSnapshotter:
             sorted({str(format_variable_path(path)) for path in self.inexact_copies.values()}),
             batch_parts,
             self._variables.initial_checksums,
+            self._variables.timers.save(),
         )
         previous, self._fingerprint = self._fingerprint, self._fingerprinter.take(view)
         self.changed_names = previous.find_changes(self._fingerprint) or self.changed_names
@@ -255,6 +259,7 @@ class ScriptSnapshotter:
         """Restores the script's variables and loops. ``skips``: True if the script jumps ahead to the snapshot's
         step, False if it has reached that step by itself. Raises ConfigError."""
         saved = _decode_state(snapshot)
+        self._saved_timers = saved.timers
 
         def restore() -> None:
             saved.changes[:] = map(self._migrate_buffer_counters, saved.changes)
@@ -277,6 +282,13 @@ class ScriptSnapshotter:
                 self.differing_names = snapshot.fingerprint.find_differences(self._fingerprint)
 
         self._at_current_position(restore)
+
+    def restore_timers(self, *, was_stopped: bool) -> None:
+        """Call it in the last replayed step, so that no time limit ends the replay."""
+        if self._saved_timers:
+            self._at_current_position(
+                lambda: self._variables.timers.restore(self._saved_timers, was_stopped=was_stopped)
+            )
 
     def _migrate_buffer_counters(self, change: VariableChange) -> VariableChange:
         if OLD_BUFFER_SYNC_ATTRIBUTE in change.path:
