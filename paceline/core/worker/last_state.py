@@ -95,7 +95,9 @@ class LastStateSender:
         step = progress.steps_at_last_average if has_periods else progress.num_finished_steps
         self._run_state.wait_until(self._poll_turn)
         try:
-            if part_id.encode() > self._run_state.last_state_id[0]:
+            # The part of a worker on another host may lack large frozen parameters.
+            is_preferred = self._context.rank == 0 and self._context.job.engine != "local"
+            if part_id.encode() + is_preferred > self._run_state.last_state_id[0]:
                 self._checkpointer.send_last_shared_state(part_id, step)
                 self._run_state.last_state_id[0] = part_id.encode()
         except PacelineError as error:

@@ -256,7 +256,7 @@ class _RemoteScriptState(ScriptState):
         return self._parts.describe(names, is_last=is_last)
 
     def fetch_untrained_tensors(self) -> TensorsByKey:
-        """Leaves out the frozen parameters of other hosts' workers but the first, since they may be gigabytes."""
+        """Leaves out large frozen parameters of other hosts' workers but the first, since they may be gigabytes."""
         rank = self._context.rank
         request = remote_messages.GetUntrainedTensors(not rank or bool(self._context.run_state.is_on_this_host[rank]))
         return self._channel.inbox.take_packed("untrained", self._channel.call_worker(request).value)[1]
