@@ -22,6 +22,7 @@ from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.restart.restore_check import refuse_other_state
 from paceline.core.restart.restore_report import RestoreReport
 from paceline.core.restart.script_files import ScriptFileTracker
+from paceline.core.worker import model_saves
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime import WorkerRuntime
@@ -526,6 +527,7 @@ class DdpWorker(Worker):
 
     def _replay_step(self, index: int, step_kind: tuple[int, ...]) -> None:
         self._has_replayed_evaluation |= self.evaluations.has_evaluated and self.evaluations.has_run_model
+        model_saves.forget_saves()
         steps = self.log.replay_step(index)
         for step in steps:
             self._sync_step_by_index[step.optimizer_index] = step.sync_step
