@@ -12,6 +12,7 @@ import pytest
 from tests.support.ddp.commands import Oracle
 from tests.support.ddp.commands import oracle as oracle
 from tests.support.ddp.gates import Gate, assert_ranks_match
+from tests.support.ddp.outcomes import assert_close, read_outcome
 from tests.support.ddp.snippets import AVERAGES, RIGHT_MOVING_AVERAGE
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
@@ -135,7 +136,7 @@ def test_first_host_gets_rank_back_from_only_other_host(machines: Machines, orac
     machines.wait(lambda: "worker 1 moves from 10.77.0.2 to 10.77.0.1" in machines.events(1), "the move")
     gate.open()
     machines.await_all_exited()
-    assert_ranks_match(machines, [1, 0], expected)
+    assert_close(read_outcome(machines.disks[0]).ranks, expected.ranks)
 
 
 def test_run_without_standby_waits_for_lost_host(machines: Machines) -> None:

@@ -122,8 +122,8 @@ def _check_ends(plan: RunPlan, ends: list[dict], end: dict) -> Iterator[str]:
         yield "replicas: the workers have ended with different weights"
     if (epochs := [epoch for epoch, _, _ in end["history"]]) != [*range(1, plan.settings.epochs + 1)]:
         yield f"history: it has the epochs {epochs}"
-    fewest = 1 if plan.script == "wrap" else NUM_EVALUATED  # ``run.sum`` lacks the part of a lost worker
-    if counts := {epoch: count for epoch, _, count in end["history"] if not fewest <= count <= NUM_EVALUATED}:
+    min_count = 1 if plan.script == "wrap" else NUM_EVALUATED  # ``run.sum`` lacks the part of a lost worker
+    if counts := {epoch: count for epoch, _, count in end["history"] if not min_count <= count <= NUM_EVALUATED}:
         yield f"evaluation: samples by epoch {counts}, not {NUM_EVALUATED}"
 
 
