@@ -58,7 +58,7 @@ def test_averages_are_named_if_no_rank_can_give_them(kills: str, num_ranks: int,
 
 
 @pytest.mark.long
-def test_only_worker_trains_again_to_get_its_averages_right(runner: Runner) -> None:
+def test_only_worker_returns_to_checkpoint_for_exact_averages(runner: Runner) -> None:
     results, warnings, output = run_with_kills(runner, "0:15", 1)
     assert_shared_averages_are_right(results)
     assert (warnings, "cannot compute `copied`" in output) == ([], True), output

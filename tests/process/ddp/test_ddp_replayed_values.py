@@ -116,7 +116,7 @@ def test_views_of_buffers_follow_them_through_ctrl_c(runner: Runner) -> None:
 
 
 @pytest.mark.long
-def test_loader_with_own_iterator_continues_at_its_batch(runner: Runner) -> None:
+def test_loader_with_untracked_iterator_continues_at_next_batch(runner: Runner) -> None:
     assert read_results(stop_and_resume(runner, OWN_ITERATOR, 1)) == [list(range(20))]
 
 
