@@ -104,7 +104,7 @@ SWIFT := .cache/swift
 # Not in .venv, where Transformers and PEFT would import bitsandbytes and torchao in every test. fastai and torchtune
 # come without their dependencies for images, text and downloads. Ultralytics and ms-swift get environments of their own:
 # PyPI's torchvision cannot be imported beside a CPU build of torch, and ms-swift needs an older Transformers.
-# "no:pytest11" turns off a plugin of the newer huggingface_hub in .venv, which the older one lacks.
+# "no:huggingface_hub" turns off a plugin of the newer huggingface_hub in .venv, which the older one lacks.
 programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
 	@$(call MAKE_OVERLAY,$(PROGRAMS))
 	@$(PROGRAMS)/bin/python -m pip install -qq --no-compile -c constraints.txt -e '.[test-programs]'
@@ -117,7 +117,7 @@ programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, 
 	@$(ULTRALYTICS)/bin/python -m pytest -m "" tests/process/ddp/test_programs.py -k ultralytics
 	@$(call MAKE_OVERLAY,$(SWIFT))
 	@$(SWIFT)/bin/python -m pip install -qq --no-compile $$(grep '^torch==' constraints.txt) ms-swift==4.6.0
-	@$(SWIFT)/bin/python -m pytest -p no:pytest11 -m "" tests/process/ddp/test_programs.py -k swift
+	@$(SWIFT)/bin/python -m pytest -p no:huggingface_hub -m "" tests/process/ddp/test_programs.py -k swift
 
 # Not in .venv, where other libraries would find the trackers and log to them in later tests.
 trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflow and Trackio
