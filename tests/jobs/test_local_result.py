@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -81,6 +82,28 @@ def test_read_after_break_gets_shared_model(pace: str, expected: float, read: st
         return READS[read](model) if run.is_main else None
 
     assert on_workers(body, pace=parse_pace(pace), elsewhere=elsewhere) == [[expected] * 2, None]
+
+
+@here_and_remote
+@pytest.mark.parametrize("pace", ["async", "bounded:4", "async:2"])
+def test_save_after_epoch_has_no_update_of_next_epoch(pace: str, elsewhere: bool) -> None:
+    has_begun_next_epoch = threading.Event()
+
+    def body(run: Any) -> list[float]:
+        model, loader, step = wrap(run, 8)
+        for _ in loader:
+            step()
+        saved = []
+        if run.is_main:
+            assert has_begun_next_epoch.wait(30)
+            saved = READS["state_dict"](model)
+        for index, _ in enumerate(loader):
+            step()
+            if index == 2:
+                has_begun_next_epoch.set()
+        return saved
+
+    assert on_workers(body, pace=parse_pace(pace), elsewhere=elsewhere)[0] == [12.0] * 2
 
 
 @here_and_remote

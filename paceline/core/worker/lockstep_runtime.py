@@ -197,7 +197,8 @@ class LockstepRuntime:
                 ReadBarrier(components, is_after_loop=is_after_loop).average_if_agreed(self.average_local_steps)
             return
         components.local_step_flusher.flush_local_steps()
-        if is_after_loop:
+        # After a whole epoch, all workers have the same weights. Newer ones would be from the next epoch.
+        if is_after_loop and not all(each.is_at_common_point for each in components.dist_optimizers):
             ReadBarrier(components, is_after_loop=True).wait_for_last_updates()
             for dist_optimizer in components.dist_optimizers:
                 dist_optimizer.refresh_parameters()
