@@ -503,9 +503,11 @@ TORCH_GROUPS = Patch(
 )
 ACCELERATE = Patch(
     "accelerate.state:PartialState.__init__",
+    "accelerate.accelerator:Accelerator.prepare_model",
     *_in_each("accelerate.data_loader", "DataLoaderStateMixin.begin DataLoaderStateMixin.end"),
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports accelerate",
-    why="on the CPU and on Apple's GPU, each rank would train alone; and local steps are averaged after an epoch",
+    why="on the CPU and on Apple's GPU, each rank would train alone, and a loss would get DDP; and local steps are "
+    "averaged after an epoch",
 )
 TRANSFORMERS = Patch(
     "transformers.training_args:TrainingArguments.__post_init__",

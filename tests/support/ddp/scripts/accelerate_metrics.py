@@ -25,12 +25,15 @@ model, optimizer, scheduler, train_loader, validation_loader = accelerator.prepa
     DataLoader(tiny_data.points(64 * int(os.environ.get("WORLD_SIZE", "1")), seed=0), batch_size=4, shuffle=True),
     DataLoader(tiny_data.points(30, seed=1), batch_size=8),
 )
+criterion = nn.CrossEntropyLoss()
+if accelerator.num_processes == 1:  # under torchrun, DDP rejects a module without parameters
+    criterion = accelerator.prepare(criterion)
 accuracies = []
 for _ in range(4):
     model.train()
     for inputs, labels in tqdm(train_loader):
         with accelerator.accumulate(model):
-            accelerator.backward(nn.functional.cross_entropy(model(inputs), labels))
+            accelerator.backward(criterion(model(inputs), labels))
             if accelerator.sync_gradients:
                 accelerator.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
