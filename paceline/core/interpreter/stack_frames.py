@@ -89,8 +89,15 @@ class VariableScope:
         # The interpreter appends to the list of a comprehension without checking its type.
         if self.frame is not None and old is not UNSET and (type(old) is not list or type(value) is list):
             slot = len(_local_names(self.frame.f_code)) + int(name.removeprefix(_OPERAND_PREFIX))
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))  # the old value is leaked, since it may be borrowed
-            _frame_words(self.frame, [slot])[0].value = id(value) | _BORROWED_TAG
+            _write_frame_word(_frame_words(self.frame, [slot])[0], value)
+
+    def replace_operand(self, old: object, new: object) -> None:
+        """Lets an unfinished statement such as ``logs.update(train())`` use ``new``, which has the type of ``old``."""
+        if (frame := self.frame) is not None and frame.f_lasti >= 0 and can_read_loops(frame):
+            first = len(_local_names(frame.f_code))
+            for word in _frame_words(frame, [first + slot for slot in operand_slots(frame.f_code, frame.f_lasti)]):
+                if word.value & ~_TAG_MASK == id(old):
+                    _write_frame_word(word, new)
 
     def write_variable(self, name: str, value: Any) -> None:
         if name.startswith(_OPERAND_PREFIX):
@@ -304,6 +311,11 @@ def _read_frame_slots(frame: FrameType, indices: range | list[int]) -> list[Any]
     words = [word.value for word in _frame_words(frame, indices)]
     addresses = [0 if word & _TAG_MASK == _TAG_MASK else word & ~_TAG_MASK for word in words]
     return [ctypes.cast(address, ctypes.py_object).value if address else UNSET for address in addresses]
+
+
+def _write_frame_word(word: ctypes.c_size_t, value: object) -> None:
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))  # the old value is leaked, since it may be borrowed
+    word.value = id(value) | _BORROWED_TAG
 
 
 def _frame_words(frame: FrameType, indices: range | list[int]) -> list[ctypes.c_size_t]:

@@ -71,6 +71,8 @@ class ValueRestorer:
             owner, current = self._resolve_owner_and_value(path)
             if (new := self._build_value(value, current)) is not current:
                 _set_child(owner, path[-1], new)
+                if type(new) is type(current) and isinstance(new, dict | list):
+                    self._scopes[str(path[0])].replace_operand(current, new)
         except Exception:  # noqa: BLE001  also of the script's own subclass of a container
             self.failure_reason_by_path[path] = MISMATCH_REASON
 

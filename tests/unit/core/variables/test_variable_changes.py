@@ -229,6 +229,8 @@ def test_restart_restores_variables(case, in_function, tmp_path, monkeypatch):
         ("a = {'steps': 0.5}", "a['steps'] += train()"),
         ("a = []", "a += [train()]"),
         ("a = []", "a.append((n, train()))"),
+        ("a = None", "a = {'epoch': n}; a.update(loss=train()); last = a['loss']"),
+        ("a = None", "a = {'steps': n}; a['steps'] += train(); assert a['steps'] == n + 1"),
     ],
 )
 def test_restart_restores_operands_of_unfinished_statement(setup, statement, in_function, tmp_path, monkeypatch):
