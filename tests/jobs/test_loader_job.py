@@ -55,7 +55,7 @@ def detect_deadlock(run: Any) -> None:
             for worker in range(run_state.max_workers)
             if not run_state.worker_state[worker]
         )
-        return here if parked and all(ask is not None and isinstance(ask(), Waiting) for ask in here) else None
+        return here if here and parked and all(ask is not None and isinstance(ask(), Waiting) for ask in here) else None
 
     def watched_wait(ask: Any) -> Any:
         def ask_or_fail() -> Any:

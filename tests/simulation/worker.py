@@ -53,6 +53,7 @@ from paceline.core.worker import check_selection, local_runtime
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.protocol import messages
+from paceline.protocol.last_state_id import FIRST_LAST_STATE_ID
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.update_log import LogEntry
 from paceline.run.scheduler_patch import patch_scheduler_step
@@ -195,6 +196,8 @@ class SimulatedWorkerProcess:
 
     def _send(self, message: messages.AnyMessage, descriptors: Sequence[int] = ()) -> None:
         if isinstance(message, messages.CheckpointPart):
+            if message.checkpoint_id >= FIRST_LAST_STATE_ID:
+                return  # the launcher only holds such a part until the run ends
             if descriptors:
                 self._store.copy_part_memory(message, descriptors[0])
             if not descriptors or "state" in msgspec.msgpack.decode(message.layout)[1]:
@@ -551,6 +554,9 @@ def _without_trained_batches(owned: dict[Batch, int], record: TrainedBatches) ->
 class Parameter:
     """``grad`` is the batches that it was computed on, since it was last cleared."""
 
+    requires_grad = True
+    shape = (1,)
+
     def __init__(self) -> None:
         self._gradient = SimpleNamespace(batches=(), _version=0, is_sparse=False, any=lambda: bool(self.batches))
         self.grad: Any = None
@@ -820,6 +826,10 @@ class Snapshots:
 
     @staticmethod
     def model_and_optimizer_tensors(dist_optimizers: Any, models: Any) -> dict[str, Any]:
+        return {"model": {}, "optimizer": {}}
+
+    @staticmethod
+    def store_tensors(stores: Any) -> dict[str, Any]:
         return {}
 
     @staticmethod
