@@ -49,6 +49,7 @@ class DatedNames:
         self._count_by_code = Counter[CodeType]()
         for name in (*_TEXT_FUNCTIONS, *_NUMBER_FUNCTIONS):
             patch_list.DATED_NAMES.wrap(name, partial(self._read_time, name))
+        self._earlier_modules = set(sys.modules)  # these have imported the original functions
         self._is_active = True
 
     def stop(self) -> TimeByCall:
@@ -56,7 +57,8 @@ class DatedNames:
         if self._is_active:
             self._is_active = False
             # The script's own variables stay as they are, or they would count as changed by the training.
-            libraries = [module for name, module in list(sys.modules.items()) if not is_user_module(name)]
+            names = set(sys.modules) - self._earlier_modules
+            libraries = [sys.modules.get(name) for name in names if not is_user_module(name)]
             patch_list.DATED_NAMES.unwrap_with_imports((*_TEXT_FUNCTIONS, *_NUMBER_FUNCTIONS), libraries)
         if self._result is None:
             self._result = self._select_texts() | self._select_numbers()

@@ -117,6 +117,8 @@ class VariableSaver:
             return False
 
     def save_snapshot(self, loop: OutermostLoaderLoop, step: int) -> None:
+        if self.dated_names is not None:
+            self.dated_names.stop()  # this work is done once, so it must not use up the time for snapshots
         start_s = time.thread_time()  # thread time excludes other programs on a busy host
         snapshot = self.take_snapshot(loop)
         taken_s = time.thread_time()
