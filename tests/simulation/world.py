@@ -242,7 +242,7 @@ class World:
             )
             left = died and run_state.worker_state[event.rank] == EXITED
             if left:
-                run_state.wake_all_futex_waiters()
+                run_state.mark_exited(event.rank)
             finish_effects = (
                 coordinator.handle(MessageReceived("worker", event.rank, messages.ScriptFinished())) if left else []
             )

@@ -456,6 +456,11 @@ class RunState(TrackedRunState):
         self.abort_flag = 1
         self.wake_all_futex_waiters()
 
+    def mark_exited(self, worker: int) -> None:
+        """Announces that a finished worker has exited, perhaps by a kill. Only the launcher calls this."""
+        self.last_state_turns[worker] = 0
+        self.wake_all_futex_waiters()
+
     def mark_dead(self, worker: int, *, permanent: bool) -> None:
         """Announces that a worker has died. ``permanent``: no replacement follows. Only the launcher calls this."""
         self.wait_reasons[worker] = 0  # a replacement that is still starting waits for no one
