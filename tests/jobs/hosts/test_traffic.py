@@ -12,6 +12,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader
 
+from paceline.config import NEVER
 from paceline.paces import parse_pace
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.link_traffic import LinkTraffic
@@ -56,7 +57,8 @@ def train(
                 run.sum(1)
         return num_steps
 
-    steps = run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts, **options)
+    # These hosts have no disks, so a worker would send its optimizer's state for a last checkpoint.
+    steps = run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts, checkpoint_every=NEVER, **options)
     model_bytes = dtype.itemsize * NUM_PARAMETERS
     return [
         (steps[hosts.index(host)], sent / model_bytes, received / model_bytes)
