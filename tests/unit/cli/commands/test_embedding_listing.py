@@ -101,7 +101,7 @@ def test_rows_errors_include_fix(run: Path, capsys: pytest.CaptureFixture[str]) 
         assert run_command_line(["embeddings", *words]) != 0
         return capsys.readouterr().err
 
-    assert "unless --keep-checkpoints or --checkpoint-every is given\nfix:   call table.export(path)" in error()
+    assert "without --keep-checkpoints or --checkpoint-every\nfix:   call table.export(path)" in error()
     CheckpointStore(run).write(1, {"model": {}}, {})
     assert "has no paceline.Embedding" in error()
     train_and_checkpoint(run)
