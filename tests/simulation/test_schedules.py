@@ -129,6 +129,7 @@ def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> Non
         ("log", 2336),
         ("rounds", 8390),
         ("rounds", 1945),
+        ("log", 2786),
         ("schedulers", 9188),
         ("schedulers", 627),
         *(("batches", seed) for seed in (47, 275, 642, 722, 1126, 3736)),

@@ -32,7 +32,9 @@ class LastStateSender:
         if not is_last:  # another worker may yet raise an exception
             self._send_own_state()
         is_saved = self._run_state.has_saved_model[0] or job.leave is not None
-        if not is_saved and (is_last or (is_main and self._components.fast_forward.has_script_state)):
+        # At asynchronous paces, the copy is an entry of the log. Nobody would apply it if this worker were killed now.
+        may_copy_early = job.pace.is_synchronous and is_main and self._components.fast_forward.has_script_state
+        if not is_saved and (is_last or may_copy_early):
             self._send_shared_state(is_resumable=False)
 
     def send_after_error(self, can_resume: bool) -> None:
