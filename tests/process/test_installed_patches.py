@@ -83,6 +83,7 @@ def test_doctor_lists_patches_in_their_order(runner: Runner) -> None:
     records = json.loads(runner.paceline("doctor", "--patches", "--json").out)
     assert [record["name"] for record in records if "torch.save" in record["targets"]] == [
         "ATOMIC_SAVE",
+        "WATCHED_SAVES",
         "WRITE_PROTECTION",
         "TRIAL_END",
         "REMOTE_FILES",
