@@ -25,7 +25,7 @@ class LastStateSender:
 
     def send_after_script(self, *, is_main: bool, is_last: bool) -> None:
         """Called when this worker has left the run. The main worker sends the weights unless a script has saved them.
-        The last worker does so again if training has continued since."""
+        The last worker does so again if training has continued since, and alone at asynchronous paces."""
         job = self._context.job
         if not self._has_trained or self._run_state.is_interrupted or self._checkpointer.saves_last_step:
             return
