@@ -85,7 +85,7 @@ class RestoreChecker:
             name for name in still_differing if not self._fingerprinter.was_set_up_like(self._saved, name)
         ]
         names = [name for name in self._saved.find_differences(self._restored) if name in still_differing]
-        # What the replay has changed too, but by another amount, may be only a cache or a counter.
+        # An object that the replay also changed, but differently, may be a cache or a counter: it only gets a warning.
         changed = [name for name in names if now.has_other_settings(name) or self._restored.has_other_settings(name)]
         lost = [] if self._is_edited else [name for name in names if name not in changed]
         refuse_other_state(run, lost)

@@ -109,7 +109,7 @@ class Fingerprinter:
                 if has_settings and initial is not None and initial[0] != hashes[0]:
                     settings += hashes[0] or 1
                 hashes_by_name[name] = settings, rest + _checksum([*map(_hide_text, path), hashes])
-        return Fingerprint(hashes_by_name, walk.find_shared_names())
+        return Fingerprint(hashes_by_name, walk.find_modules_with_views())
 
     def was_set_up_like(self, saved: Fingerprint, name: str) -> bool:
         """True if this process began with the settings that ``saved`` has for ``name``. A script that loads its own
@@ -236,7 +236,7 @@ class _Walk:
                 hashes_by_id[id(value)] = _Hasher(self).hash_value(value, is_hook_list=path[-1] == _HOOKS)
             yield path, hashes_by_id[id(value)], has_settings
 
-    def find_shared_names(self) -> list[str]:
+    def find_modules_with_views(self) -> list[str]:
         path_by_id = {
             id(tensor): path
             for module, path in self.objects.values()

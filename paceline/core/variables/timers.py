@@ -64,7 +64,7 @@ class Timers:
                 value_s = _to_seconds(value)
                 self._initial_by_path[path] = clock, SavedTimer(value_s, value_s - _PROCESS_START_S[clock], setup_s)
 
-    def add_late_timer(self, path: _Path) -> None:
+    def add_timer_set_in_training(self, path: _Path) -> None:
         if len(self._initial_by_path) < _MAX_TIMERS:
             self._initial_by_path.setdefault(path, (_WALL_CLOCK, _LATE_TIMER))
 
@@ -88,7 +88,7 @@ class Timers:
         if late := {key for key, timer in saved.items() if timer.initial_s == _LATE_TIMER.initial_s}:
             for path, _ in iter_script_values(scopes):
                 if _checksum(path) in late:
-                    self.add_late_timer(path)
+                    self.add_timer_set_in_training(path)
         for path, (clock, own) in self._initial_by_path.items():
             if (first := saved.get(key := _checksum(path))) is None:
                 continue

@@ -191,7 +191,7 @@ class VariableTracker:
                     if _is_model_tensor(old, model_tensor_ids) and _is_same_object(old, new):
                         continue  # only its index has changed, since an optimizer was wrapped
                     if is_timestamp(new) and old is not MISSING:
-                        self.timers.add_late_timer(path)
+                        self.timers.add_timer_set_in_training(path)
                     elif not self.timers.is_restored(new) and not (
                         isinstance(new, ValueNode) and new.kind in (value_nodes.IGNORED, value_nodes.CYCLE)
                     ):

@@ -82,7 +82,7 @@ class RankTracker:
             self._cluster.send(RemoveMember(owner.id))
 
     def on_kill(self, rank: int) -> None:
-        """Like ``on_failure``, but only after several kills: one says nothing about the script or the machine."""
+        """Like ``on_failure``, but only after several kills, since a single kill does not show a broken machine."""
         if rank in self._untrained_ranks:
             host = self.member_by_rank[rank].id
             self._num_kills_by_host[host] += 1

@@ -169,7 +169,7 @@ def place_staged_files(
         target = log.locate(name)
         counted = next(iter(log.find_versions(name).values()), None)
         is_saved = name in saved_names
-        if is_saved and ((counted and has_mtime(str(target), counted.mtime_ns)) or _is_start_of(staged, target)):
+        if is_saved and ((counted and has_mtime(str(target), counted.mtime_ns)) or _is_prefix_of(staged, target)):
             continue
         if _has_same_content(staged, target):
             if is_saved:  # else it would pass for an older version
@@ -177,7 +177,7 @@ def place_staged_files(
                     os.utime(target, ns=(staged.stat().st_mtime_ns,) * 2)
             continue
         with suppress(OSError):
-            if _make_room(name, staged, log, files, is_saved=is_saved):
+            if _prepare_target(name, staged, log, files, is_saved=is_saved):
                 _move(staged, target)
                 files.placed.append(target)
                 continue
@@ -186,7 +186,7 @@ def place_staged_files(
     return files
 
 
-def _make_room(name: str, staged: Path, log: SavedFileLog, files: FetchedFiles, *, is_saved: bool) -> bool:
+def _prepare_target(name: str, staged: Path, log: SavedFileLog, files: FetchedFiles, *, is_saved: bool) -> bool:
     """True if the file may go to its path. A module may not, nor a file that would be in another run's directory. Only
     a saved file leaves the project, also by a link, and there it replaces only its own earlier version."""
     target = log.locate(name)
@@ -198,7 +198,7 @@ def _make_room(name: str, staged: Path, log: SavedFileLog, files: FetchedFiles, 
     is_outside = name.startswith("root/") or any(map(os.path.islink, directories))
     if not os.path.lexists(target):
         return is_saved or not is_outside
-    if is_saved and (_is_start_of(target, staged) or log.is_superseded(name, os.lstat(target).st_mtime_ns)):
+    if is_saved and (_is_prefix_of(target, staged) or log.is_superseded(name, os.lstat(target).st_mtime_ns)):
         return True
     if is_saved and not is_outside:
         files.replaced.append(_move_to_directory(target, log.roots["run"] / REPLACED_DIRECTORY, name))
@@ -213,7 +213,7 @@ def _move_to_directory(source: Path, directory: Path, name: str) -> Path:
     return target
 
 
-def _is_start_of(shorter: Path, longer: Path) -> bool:
+def _is_prefix_of(shorter: Path, longer: Path) -> bool:
     """True if ``longer`` has the content of ``shorter`` and more, as a log that has grown."""
     with suppress(OSError):
         if 0 < shorter.stat().st_size < min(longer.stat().st_size, _MAX_COMPARED_LOG_BYTES):

@@ -308,7 +308,7 @@ class ReplicaSender(threading.Thread):
             self._warn(format_warning(what, why=str(failed), fix="free space"))
 
     def _serve_listing(self, listing: RunListing, server: FileServer, limit_s: float = math.inf) -> float:
-        """Lets the peer fetch the files. Returns for how many of the seconds the link was free.
+        """Lets the peer fetch the files. Returns the link's idle time, in seconds.
 
         Raises _CopyFailedError. Raises _CopyPostponedError once a checkpoint has used the link for ``limit_s``, unless
         the standby is to take over.

@@ -75,7 +75,7 @@ class SavedFileSelector:
 
     def _is_complete(self, name: str, status: os.stat_result) -> bool:
         return (
-            _has_rested(status)
+            _is_file_stable(status)
             or not name.endswith(WEIGHT_SUFFIXES)
             or self.log.is_last_version(name, status.st_mtime_ns)
         )
@@ -100,7 +100,7 @@ class SavedFileSelector:
         return ScriptFiles(server.offer_bytes("listing", encode_listing(entries)), skipped)
 
 
-def _has_rested(status: os.stat_result) -> bool:
+def _is_file_stable(status: os.stat_result) -> bool:
     return time.time_ns() - status.st_mtime_ns > _MAX_SAVE_PAUSE_NS
 
 
@@ -108,7 +108,7 @@ def _offer_file(server: FileServer, name: str, path: str, version: str) -> FileE
     """Returns None if the file cannot be read, or no longer has this version. A log may grow meanwhile."""
     with suppress(OSError):
         status = os.stat(path)
-        if status.st_size > _MAX_BUFFERED_BYTES or _has_rested(status):
+        if status.st_size > _MAX_BUFFERED_BYTES or _is_file_stable(status):
             entry = server.offer(name, path)
         else:  # the script may rewrite such a file in each step, which would end each transfer
             entry = server.offer_bytes(name, Path(path).read_bytes())

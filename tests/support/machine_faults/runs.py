@@ -26,7 +26,7 @@ _RETURN_S = 60  # until a machine trains again
 
 
 def check_plan(plan: RunPlan, directory: Path) -> list[str]:
-    """Runs the plan, and returns what went wrong, each as "kind: details". The terminals stay in ``directory``."""
+    """Runs the plan, and returns what went wrong, each as "kind: details". Logs stay in ``directory``."""
     can_be_behind_nat = plan.starter == "invite" and all(fault.kind != "address" for fault in plan.faults)
     guests = range(1, plan.num_machines) if can_be_behind_nat else ()
     with open_user(plan.num_machines, directory, guests, firewall=plan.starter == "ssh", disk_mb=_DISK_MB) as user:
