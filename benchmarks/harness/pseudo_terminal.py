@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import subprocess
 import sys
 import termios
@@ -12,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pyte
+
+from paceline.system.system_calls import wait_readable
 
 # Makes the terminal the command's controlling one, as a shell's is, so that Ctrl-C reaches the command.
 _LOGIN = "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"
@@ -40,7 +41,7 @@ class PseudoTerminal:
         """Waits for output, and renders it. Returns False once the command has ended and all is rendered."""
         is_running = self.process.poll() is None
         with suppress(OSError):  # no process has the terminal open
-            while select.select([self._fd], [], [], timeout_s)[0]:
+            while wait_readable([self._fd], timeout_s):
                 self._stream.feed(os.read(self._fd, 65536).replace(b"\x1b[2m", b"\x1b[90m"))  # pyte has no "dim"
                 timeout_s = 0.005  # the rest of one redraw
         return is_running

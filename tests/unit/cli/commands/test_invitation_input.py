@@ -1,7 +1,6 @@
 """An invitation is read from a real terminal, pipe or file as people paste it, and nothing of a paste is left over."""
 
 import os
-import select
 import termios
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +10,7 @@ import pytest
 from paceline.cli.commands.invitation_input import read_invitation
 from paceline.errors import UsageError
 from paceline.protocol.hosts.invitations import Invitation, format_invitation
+from paceline.system.system_calls import wait_readable
 
 INVITATION = Invitation("example.org", 29500, bytes(range(32)), bytes(range(100, 132)))
 TEXT = format_invitation(INVITATION)
@@ -35,7 +35,7 @@ def paste(monkeypatch):
         assert os.read(keyboard, 1000) == b"\r\n"
         assert termios.tcgetattr(terminal) == settings
         os.write(keyboard, b"next\n")
-        assert select.select([terminal], [], [], 30)[0]
+        assert wait_readable([terminal], 30)
         assert os.read(terminal, 1000) == b"next\n"
         return reading.result()
 
