@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from typing import Any
 
@@ -15,9 +16,9 @@ from tests.support.jobs.driver import local_runtime, run_job
 X = torch.randn(16, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
 
 
-def train(run: Any, evaluates: str) -> torch.Tensor:
+def train(run: Any, evaluates: str, has_evaluated: threading.Event | None = None) -> torch.Tensor:
     """Trains one epoch, and evaluates once within it, in training mode. A leaving worker has no shard of the
-    evaluation, so it gets a dummy batch."""
+    evaluation, so it gets a dummy batch. With ``has_evaluated``, it begins only when the other worker has finished."""
     model = nn.Linear(3, 1, bias=False).double()
     nn.init.zeros_(model.weight)
     optimizer = optim.SGD(model.parameters(), lr=0.1)
@@ -27,8 +28,12 @@ def train(run: Any, evaluates: str) -> torch.Tensor:
 
     def evaluate_if_due(number: int, place: str) -> None:
         if (number, place) == (1, evaluates):
+            if has_evaluated and run.rank == 1:
+                has_evaluated.wait()
             for (x,) in validation:
                 model(x)
+            if has_evaluated:
+                has_evaluated.set()
 
     with suppress(SystemExit):
         for number, (x,) in enumerate(loader):
@@ -47,4 +52,11 @@ def train(run: Any, evaluates: str) -> torch.Tensor:
 def test_inner_evaluation_does_not_skip_step_of_leaving_worker(evaluates: str) -> None:
     expected, _ = run_job(lambda run: train(run, "never"))
     weight, _ = run_job(lambda run: train(run, evaluates))
+    torch.testing.assert_close(weight, expected, rtol=0, atol=1e-12)
+
+
+def test_late_worker_divides_first_evaluation_as_early_worker_did() -> None:
+    expected, _ = run_job(lambda run: train(run, "never"))
+    has_evaluated = threading.Event()
+    weight, _ = run_job(lambda run: train(run, "after the step", has_evaluated))
     torch.testing.assert_close(weight, expected, rtol=0, atol=1e-12)

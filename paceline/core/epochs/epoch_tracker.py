@@ -190,6 +190,7 @@ class EpochTracker:
         job = self._context.job
         has_equal_lengths = job.data != "own" and job.assign in ("round_robin", "lease")
         common_length = length if length is not None and has_equal_lengths else -1
+        is_first_loop = record.phase is LoopPhase.UNREAD and not self._components.fast_forward.is_restarted
         self.loaders.open_loop(loader, self._make_loop(common_length, in_training_mode=is_training))
         if record.num_empty_epochs > _MAX_EMPTY_EPOCHS and not self._termination.finished:
             raise ConfigError(
@@ -202,7 +203,9 @@ class EpochTracker:
         if is_finished:
             self._progress.finished_epoch_and_samples = None
         else:
-            self._start_shard(loader, length, num_remaining_epochs, should_report=resumes or not joins)
+            self._start_shard(
+                loader, length, num_remaining_epochs, is_first_loop=is_first_loop, should_report=resumes or not joins
+            )
         # Save only before a training loop, never between an epoch and its evaluation.
         if is_training and may_save:
             self._components.checkpointer.save_if_due()
@@ -269,17 +272,24 @@ class EpochTracker:
             self._components.leases[loader].release_leases(trained=trained, is_finished=self._termination.finished)
 
     def _start_shard(
-        self, loader: int, length: int | None, num_remaining_epochs: int | None, *, should_report: bool
+        self,
+        loader: int,
+        length: int | None,
+        num_remaining_epochs: int | None,
+        *,
+        is_first_loop: bool,
+        should_report: bool,
     ) -> None:
         """Finds this worker's shard of the epoch. ``should_report``: True if worker 0 must report the epoch to the
         launcher."""
         record = self.loaders[loader]
         loader_epoch = self.batches.epoch(loader)
         is_unsynced = record.num_unsynced_epochs is not None
-        # On its first epoch, a loader counts as a training loader if the model is in training mode.
-        is_trained = record.is_training or (
-            record.loop.in_training_mode and not self._context.run_state.loader_evaluated[loader]
-        )
+        # On its first epoch, a loader counts as a training loader if the model is in training mode. That also holds
+        # if a faster worker has already found that it is none: all workers must divide the epoch in the same way.
+        evaluated = self._context.run_state.loader_evaluated[loader]
+        is_known = evaluated == UNSYNCED or (evaluated and not is_first_loop)
+        is_trained = record.is_training or (record.loop.in_training_mode and not is_known)
         if is_trained and not is_unsynced:
             epoch = self._progress.to_global_epoch(loader, loader_epoch + 1)
             self._progress.epoch = epoch
