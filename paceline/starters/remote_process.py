@@ -213,7 +213,7 @@ class WorkerExitHandler:
             failure = msgspec.structs.replace(failure, traceback=failure.traceback or last_output)
         with contextlib.suppress(SystemExit, PacelineError, KeyboardInterrupt):
             self._wait_for_stop_request()
-            if not (isinstance(error, PacelineError) or self._worker.finished):
+            if not self._worker.finished:
                 save_after_error(error)
             self._worker.report_exception(failure)
 

@@ -44,6 +44,7 @@ SAVE = """
 if rank == 0:
     save_file(model.state_dict(), "model.safetensors")
 """
+TORCH_GROUPS = ("--process-groups", "torch")
 KINDS = {"wrapped": WRAPPED, "unchanged": UNCHANGED}
 
 
@@ -82,14 +83,64 @@ def test_resume_after_a_typo_in_the_save_line_trains_nothing(runner: Runner, kin
     torch.testing.assert_close(load_file(runner.cwd / "model.safetensors"), expected, rtol=0, atol=0)
 
 
-def test_last_weights_are_kept_if_saved_tensors_are_no_model(runner: Runner) -> None:
-    ending = SAVE.replace("model.state_dict()", "{name: each.flatten() for name, each in model.state_dict().items()}")
-    runner.write("train.py", SETUP + WRAPPED + LOOP + ending)
-    done = runner.paceline("run", "--workers", "2", "train.py")
-    assert "/last-weights/step-00000010')\n  next" in done.out + done.err
-    kept = {name: each.flatten() for name, each in load_weights(done.directory).items()}
+@pytest.mark.parametrize(
+    ("kind", "ending"),
+    [("wrapped", ""), ("unchanged", "assert rank\nbarrier()"), pytest.param("unchanged", "", marks=pytest.mark.long)],
+)
+def test_last_weights_are_kept_if_another_model_is_saved(runner: Runner, kind: str, ending: str) -> None:
+    save = SAVE.replace("model.state_dict()", "{name: -each for name, each in model.state_dict().items()}")
+    runner.write("train.py", SETUP + KINDS[kind] + LOOP + save + ending)
+    done = runner.paceline("run", "--workers", "2", *TORCH_GROUPS * (kind == "unchanged"), "train.py")
+    assert done.code == bool(ending), done.out + done.err
+    assert "/last-weights/step-00000010')\n" in done.out + done.err
+    kept = {name: -each for name, each in load_weights(done.directory).items()}
     torch.testing.assert_close(kept, load_file(runner.cwd / "model.safetensors"), rtol=0, atol=0)
     assert not (done.directory / "checkpoints").exists()
+
+
+@pytest.mark.long
+def test_saved_model_on_torch_groups_is_not_kept_twice(runner: Runner) -> None:
+    runner.write("train.py", SETUP + UNCHANGED + LOOP + SAVE)
+    done = runner.paceline("run", "--workers", "2", *TORCH_GROUPS, "train.py")
+    assert (done.code, (done.directory / "last-weights").exists()) == (0, False), done.out + done.err
+
+
+DIVERGES = "        model[3].weight.register_hook(lambda gradient: gradient / (run.step < 6))"
+STEP_RAISES = """
+class Failing(torch.optim.SGD):
+    def step(self, closure=None):
+        assert self.param_groups[0]["lr"], "the rate is 0"
+        return super().step(closure)
+optimizer = Failing(model.parameters(), lr=0.05)
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "pace", "error"),
+    [
+        ("", DIVERGES, "sync", "training diverged"),
+        *(
+            pytest.param(*each, marks=pytest.mark.long)
+            for each in [
+                ("", DIVERGES, "async", "training diverged"),
+                (STEP_RAISES, "    optimizer.param_groups[0]['lr'] = 0", "sync", "the rate is 0"),
+                (STEP_RAISES, "    optimizer.param_groups[0]['lr'] = 0", "async", "the rate is 0"),
+                ("", "barrier() if rank else run.sum(1)", "sync", ""),
+            ]
+        ),
+    ],
+    ids=["diverges", "diverges-async", "step", "step-async", "other-calls"],
+)
+def test_error_in_a_step_or_of_paceline_keeps_the_weights(
+    runner: Runner, before: str, after: str, pace: str, error: str
+) -> None:
+    runner.write("train.py", SETUP + before + WRAPPED + LOOP + after)
+    failed = runner.paceline("run", "--workers", "2", "--pace", pace, "--restarts", "0", "train.py")
+    assert error in failed.error
+    assert "/last-weights/step-" in failed.out + failed.err
+    kept = load_weights(failed.directory)
+    assert kept["1.num_batches_tracked"] > 0
+    assert all(each.isfinite().all() for each in kept.values())
 
 
 @pytest.mark.long

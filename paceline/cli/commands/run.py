@@ -368,7 +368,8 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
         console.log("  trace   none: --profile leaves out the first 3 steps, and the run had no more")
     if summary.status == "failed":
         console.log(f"  logs    {formatting.format_path_relative_to_cwd(directory / 'logs')}")
-    _print_kept_weights(console, directory, has_failed=summary.status == "failed")
+    # On torch's process groups, a checkpoint serves only for resuming.
+    _print_kept_weights(console, directory, with_checkpoints=summary.status == "failed" and not job.uses_torch_groups)
     if summary.status == "done":
         console.log(f"  next    {next_command or f'paceline runs show {run_name_for_command_line(directory)}'}")
     elif summary.status == "failed" and (command := resume_command(directory, job.engine)):
@@ -376,10 +377,12 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
     return plot
 
 
-def _print_kept_weights(console: Console, directory: Path, *, has_failed: bool) -> None:
+def _print_kept_weights(console: Console, directory: Path, *, with_checkpoints: bool) -> None:
     """Names the weights that a run has kept because it has failed, or because its script has not saved them."""
     store = store_with_newest_weights(directory)
-    if (paths := store.list_checkpoint_paths()) and (has_failed or store.directory.name == LAST_WEIGHTS_DIRECTORY):
+    if (paths := store.list_checkpoint_paths()) and (
+        with_checkpoints or store.directory.name == LAST_WEIGHTS_DIRECTORY
+    ):
         path = formatting.format_path_relative_to_cwd(paths[-1])
         console.log(f"  weights paceline.load_model(model, {path!r})")
 

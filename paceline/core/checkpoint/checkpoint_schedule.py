@@ -25,8 +25,8 @@ def copy_interval_s(size_bytes: int, num_cores: int) -> float:
 
 
 def keeps_last_state(job: Job) -> bool:
-    """True if workers send their state when their scripts end. On torch's process groups, only a step can save it."""
-    return job.checkpoint_every != NEVER and not job.uses_torch_groups
+    """True if workers send their state when their scripts end."""
+    return job.checkpoint_every != NEVER
 
 
 def is_worth_saving_on_error(job: Job, trained_s: float) -> bool:

@@ -239,15 +239,20 @@ class WorkerCheckpointer:
         """Sends this worker's own state when its script has ended. Raises ConfigError, HostError."""
         self._send_own_part(FIRST_LAST_STATE_ID, uploads_parts=False)
 
-    def send_last_shared_state(self, part_id: LastStateId, step: int) -> None:
-        """Sends the model when this worker's script has ended. Raises ConfigError, HostError."""
+    def send_last_shared_state(self, part_id: LastStateId, step: int, *, awaits_updates: bool) -> None:
+        """Sends the model when this worker's script has ended. Without ``awaits_updates``, other processes may update
+        the weights meanwhile. Raises ConfigError, HostError."""
         self._progress.send_metrics_before_checkpoint()
         untrained = self.script_state.fetch_untrained_tensors()
         with self._context.lock:
-            entries = self._append_checkpoint_entries()
+            entries = self._append_checkpoint_entries() if awaits_updates else [None for _ in self._shared_optimizers]
             state = self._describe_run(step)
         groups = self._shared_tensors()
         groups["model"] = untrained | groups["model"]
+        if self._context.job.uses_torch_groups:  # the wrapped optimizer only counts steps
+            groups["model"] = untrained or checkpoint_tensors.untrained_tensors((), self.script_state.models)
+            if not groups["model"]:
+                return
         if not part_id.is_resumable:
             del groups["optimizer"]
 

@@ -248,6 +248,7 @@ def _run_and_report_errors(forked: ForkArguments) -> int:
         return 1
     except PacelineError as error:
         failure = messages.ProcessFailed.from_error(error)
+        save_after_error(error)
     except BaseException as error:  # noqa: BLE001  the outermost line of the user's script
         text = format_user_traceback(error)
         failure = messages.ProcessFailed.from_script_exception(context.display_name, format_exception_line(error), text)

@@ -29,7 +29,7 @@ class LastStateSender:
         job = self._context.job
         if not self._has_trained or self._run_state.is_interrupted or self._checkpointer.saves_last_step:
             return
-        if not is_last:  # another worker may yet raise an exception
+        if not (is_last or job.uses_torch_groups):  # another worker may yet raise an exception
             self._send_own_state()
         is_saved = self._run_state.has_saved_model[0] or job.leave is not None
         # At asynchronous paces, the copy is an entry of the log. Nobody would apply it if this worker were killed now.
@@ -48,6 +48,8 @@ class LastStateSender:
         if self._run_state.is_aborting:
             if LastStateId.decode(self._run_state.last_state_id[0]).is_resumable and not is_in_period:
                 self._send_own_state()
+            elif not (self._run_state.last_state_id[0] or any(self._run_state.num_deaths)):  # as after a deadlock
+                self.send_weights_after_error()
             return
         if self._run_state.is_interrupted:
             self._add_part_to_stop()
@@ -61,6 +63,12 @@ class LastStateSender:
         is_after_limit = components.termination.finished and not self._context.job.is_ddp_script
         is_off_position = is_in_period or is_after_limit or components.store_pushes.would_be_repeated
         self._send_shared_state(is_resumable=can_resume and not is_off_position)
+
+    def send_weights_after_error(self) -> None:
+        """Waits for no update, since this worker may have left one unfinished. So each value is that before or after
+        an update that is under way."""
+        if self._has_trained and self._components.fast_forward.has_script_state and not self._run_state.is_interrupted:
+            self._send_shared_state(is_resumable=False, awaits_updates=False)
 
     def _add_part_to_stop(self) -> None:
         """The other workers are stopping, and their checkpoint waits for this worker."""
@@ -84,11 +92,11 @@ class LastStateSender:
         with suppress(PacelineError):  # the launcher warns if a checkpoint lacks this part
             self._checkpointer.send_last_worker_state()
 
-    def _send_shared_state(self, *, is_resumable: bool) -> None:
+    def _send_shared_state(self, *, is_resumable: bool, awaits_updates: bool = True) -> None:
         """Does nothing if another worker has sent as much. Waits while one is sending, since this worker's end may
         end the run."""
         components = self._components
-        if not components.progress.is_synchronous:
+        if awaits_updates and not components.progress.is_synchronous:
             for dist_optimizer in components.dist_optimizers:
                 dist_optimizer.refresh_parameters()  # brings the step count up to date with other workers' steps
         progress = components.progress
@@ -100,7 +108,7 @@ class LastStateSender:
             # The part of a worker on another host may lack large frozen parameters.
             is_preferred = self._context.rank == 0 and self._context.job.engine != "local"
             if part_id.encode() + is_preferred > self._run_state.last_state_id[0]:
-                self._checkpointer.send_last_shared_state(part_id, step)
+                self._checkpointer.send_last_shared_state(part_id, step, awaits_updates=awaits_updates)
                 self._run_state.last_state_id[0] = part_id.encode()
         except PacelineError as error:
             text = format_warning(f"the last weights were not saved: {error.what}", why=error.why, fix=error.fix)

@@ -230,7 +230,7 @@ class Embedding(TableModule):
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
         destination.update({prefix + name: value for name, value in module_state_dict(self.window.row_source).items()})
-        model_saves.record_saved_rows()
+        model_saves.record_saved([self.weight])
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
         _, _, missing, _, errors = args

@@ -46,9 +46,7 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
     dense = {name: _to_safetensors_entry(name, tensor) for name, tensor in dense_tensors(model).items()}
     file_sharing.current.record_save(Path(path))
     write_export(Path(path), tables, dense)
-    model_saves.record_saved(dense_tensors(model))
-    for _ in tables:
-        model_saves.record_saved_rows()
+    model_saves.record_saved(model.parameters())
 
 
 def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:

@@ -258,7 +258,8 @@ class _RemoteScriptState(ScriptState):
     def fetch_untrained_tensors(self) -> TensorsByKey:
         """Leaves out large frozen parameters of other hosts' workers but the first, since they may be gigabytes."""
         rank = self._context.rank
-        request = remote_messages.GetUntrainedTensors(not rank or bool(self._context.run_state.is_on_this_host[rank]))
+        is_near = not rank or bool(self._context.run_state.is_on_this_host[rank])
+        request = remote_messages.GetUntrainedTensors(is_near or self._context.job.uses_torch_groups)
         return self._channel.inbox.take_packed("untrained", self._channel.call_worker(request).value)[1]
 
     def has_part(self, name: str) -> bool:

@@ -8,8 +8,10 @@ from collections.abc import Callable
 import msgspec
 from torch import nn, optim
 
+from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.interpreter.stack_frames import VariableScope
 from paceline.core.params.packing import pack
+from paceline.core.variables.checksums import has_freed_storage, is_plain_dense
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.variable_changes import VariablesView
 from paceline.errors import ConfigError, format_names
@@ -26,6 +28,7 @@ class _RankPosition(msgspec.Struct, frozen=True):
     site: int
     loop_counters: list[int]
     unsaved_names: str
+    weights_hash: int | None  # None for a sharded model
 
 
 class AgreedSnapshotter(ScriptSnapshotter):
@@ -37,6 +40,7 @@ class AgreedSnapshotter(ScriptSnapshotter):
     ) -> None:
         self.optimizers = list[ScriptOptimizer]()
         self._trained_models = list[nn.Module]()
+        self.replicated_models = list[nn.Module]()  # the trained models, if all ranks had the same at the last snapshot
         self._attributes_by_name = dict[str, object]()  # of each optimizer
         self._barrier = barrier
         super().__init__(self._trained_models, {}, self.optimizers, loaders, max_bytes, show_notice)
@@ -61,9 +65,12 @@ class AgreedSnapshotter(ScriptSnapshotter):
             self.unsaved_names.append(f"an optimizer's tensors or state ({error.__cause__ or error.what})")
         assert snapshot.fingerprint is not None
         site = zlib.crc32(ascii((snapshot.site, sorted(snapshot.fingerprint.hashes_by_name.items()))).encode())
-        own = _RankPosition(site, snapshot.loop_counters, format_names(self.unsaved_names))
+        own = _RankPosition(site, snapshot.loop_counters, format_names(self.unsaved_names), self._hash_weights())
         texts = self._barrier.all_gather(msgspec.json.encode(own).decode())
         ranks = [msgspec.json.decode(text, type=_RankPosition) for text in texts]
+        if ranks:
+            is_replicated = own.weights_hash is not None and {each.weights_hash for each in ranks} == {own.weights_hash}
+            self.replicated_models = self._trained_models if is_replicated else []
         self.unsaved_names = [each.unsaved_names for each in ranks if each.unsaved_names]
         self.unsaved_names += ["the state of a rank that does not answer"] * (not ranks)
         return msgspec.structs.replace(
@@ -72,6 +79,15 @@ class AgreedSnapshotter(ScriptSnapshotter):
             loop_counters=[counter for each in ranks for counter in each.loop_counters],
             is_complete=not self.unsaved_names,
         )
+
+    def _hash_weights(self) -> int | None:
+        models = nn.ModuleList(self._trained_models)
+        is_flattened = any("_fsdp_wrapped_module" in each._modules for each in models.modules())
+        if is_flattened or not all(
+            is_plain_dense(each) and not has_freed_storage(each) for each in models.parameters()
+        ):
+            return None
+        return hash(tuple(fingerprint_of_batch(each.detach()) for each in models.parameters() if each.requires_grad))
 
     def _create_capture(self, trained: list[nn.Parameter], ignored_ids: set[int]) -> ValueCapture:
         optimizers = [each.optimizer for each in self.optimizers]

@@ -19,6 +19,7 @@ from torch import Tensor, nn, optim
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.checksums import is_plain_dense
+from paceline.core.worker import model_saves
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.errors import ConfigError, WorkersLost, format_names, format_warning
 from paceline.extensions.ddp.ddp_worker import DdpWorker, WrapOptimizerFn
@@ -160,6 +161,7 @@ class TorchGroupWorker(DdpWorker):
             raise SystemExit(0)
 
     def after_script_step(self, optimizer: optim.Optimizer, result: Any) -> Any:
+        model_saves.forget_saves()
         if not self._begins_iteration(optimizer):
             self._stepped_ids.add(id(optimizer))
             return result
@@ -253,3 +255,27 @@ class TorchGroupWorker(DdpWorker):
         if (saved.get("rank"), saved.get("step")) != (self.rank, self.log.num_steps):
             raise ConfigError(f"the checkpoint of step {self.log.num_steps} lacks the shards of worker {self.rank}")
         write_shards(self._snapshotter.optimizers, saved)
+
+    # --- the end ---
+
+    def finish(self) -> None:
+        self._register_models_to_keep()
+        super().finish()
+
+    def save_after_error(self, error: BaseException) -> None:
+        self._register_models_to_keep()
+        super().save_after_error(error)
+
+    def _register_models_to_keep(self) -> None:
+        """Gives the run the models for its last weights. Any earlier, checkpoints would have them twice."""
+        models = [*map(_unwrap, self._snapshotter.replicated_models)]
+        self.runtime.script_state.models = [nn.ModuleList(models)] if len(models) > 1 else models
+
+    def _list_model_parameters(self) -> list[nn.Parameter]:
+        return [parameter for model in self._snapshotter.replicated_models for parameter in model.parameters()]
+
+
+def _unwrap(model: nn.Module) -> nn.Module:
+    """Returns the module within ``DistributedDataParallel`` and ``torch.compile``."""
+    inner = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model._modules.get("_orig_mod")
+    return model if inner is None else _unwrap(inner)
