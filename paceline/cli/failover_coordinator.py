@@ -16,6 +16,7 @@ from paceline.cli.commands.run import train_and_report, with_store_copy
 from paceline.cli.parsing.options import OutputFlags
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
+from paceline.config.value_types import NEVER
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
@@ -24,6 +25,7 @@ from paceline.core.process.process_config import encode_job
 from paceline.errors import HostError, format_names, format_warning
 from paceline.events import Record, Summary
 from paceline.hosts.files.local_copies import LocalCopies
+from paceline.hosts.files.saved_file_log import Roots
 from paceline.protocol.hosts.member_table import FIRST_HOST
 from paceline.starters.agent.agent_config import AgentConfig, FailoverConfig
 from paceline.starters.agent.agent_coordinator import AgentCoordinator
@@ -31,7 +33,7 @@ from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
 from paceline.starters.agent.cluster_monitor import ClusterMonitor
 from paceline.starters.agent.standby_worker import collect_standby_checkpoint
 from paceline.starters.coordinator_address import reserve_proxy_ports
-from paceline.starters.copies.standby_files import install_saved_files, list_missing_weights
+from paceline.starters.copies.standby_files import describe_late_weights, install_saved_files, list_missing_weights
 from paceline.starters.run_supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
 from paceline.system.paths import join_path, realpath, relpath
 from paceline.system.prctl import die_with_parent, set_process_name
@@ -53,10 +55,16 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     config = msgspec.structs.replace(config, encoded_job=encode_job(requested_job))
     cluster = ClusterMonitor(config.table, AgentCoordinatorChannel(socket.socket(fileno=agent_fd)))
     num_workers = len(config.table.starting_ranks(config.table.available_hosts))
+    roots = {"work": Path.cwd(), "run": config.run_directory}
+
+    def find_reason_to_go_back(weights_offset: int) -> str:
+        can_go_back = requested_job.checkpoint_every != NEVER and not takeover.needs_last_average
+        return describe_late_weights(config.agent_directory, roots, weights_offset) if can_go_back else ""
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         checkpoints = CheckpointStore(config.run_directory, job.keep)
-        why = collect_standby_checkpoint(socket.socket(fileno=worker_fd), config.agent_directory, checkpoints)
+        worker = socket.socket(fileno=worker_fd)
+        why = collect_standby_checkpoint(worker, config.agent_directory, checkpoints, find_reason_to_go_back)
         if why is not None and takeover.needs_last_average:
             raise HostError(
                 f"{config.member.name} cannot continue the run: it has no copy of a checkpoint yet",
@@ -74,7 +82,7 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
         notice = f"{takeover.lost_host_name} is lost; {config.member.name} continues {resume_text} with {workers}"
         if why and job.pace.is_synchronous:
             notice += f": {why}"
-        lines = [] if resume is None else _install_saved_files(config, is_after_last_step=why is None)
+        lines = [] if resume is None else _install_saved_files(config, roots, is_after_last_step=why is None)
         return coordination.run(resume, watch, "\n".join([notice, *lines]), "takeover")
 
     # Use no experiment tracker, since this machine may not be logged in to the tracking service.
@@ -83,9 +91,8 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     sys.exit(train_and_report(initial_job, program, OutputFlags(), with_store_copy(engine)))
 
 
-def _install_saved_files(config: AgentConfig, *, is_after_last_step: bool) -> list[str]:
+def _install_saved_files(config: AgentConfig, roots: Roots, *, is_after_last_step: bool) -> list[str]:
     """Returns lines for the user."""
-    roots = {"work": Path.cwd(), "run": config.run_directory}
     try:
         files = install_saved_files(config.agent_directory, roots)
     except OSError as error:

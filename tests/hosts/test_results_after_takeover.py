@@ -98,6 +98,23 @@ def test_saved_files_reach_standby_and_final_ones_replace_them_on_first_machine(
         assert [(machines.disks[0] / name).read_text() for name in ("best.pt", "last.pt")] == ["a", "ab"]
 
 
+def test_run_goes_back_to_save_weights_again_that_have_not_reached_standby(tmp_path: Path) -> None:
+    if why := unavailable_reason():
+        pytest.skip(why)
+    saves = '        if run.is_main and kept.steps == 30:\n            open("best.pt", "wb").write(os.urandom(10**7))\n'
+    with start_machines(2, tmp_path) as machines:
+        machines.write("train.py", COUNTING_SCRIPT.replace("        run.log(", f"{saves}        run.log("))
+        machines.hosts[0].slow("2mbit")
+        machines.run(every="20")
+        machines.wait((machines.disks[0] / "best.pt").exists, "the save")
+        machines.await_steps(0, 1)
+        machines.lose(0)
+        machines.await_coordinator(1)
+        machines.finish()
+        assert "had not reached this machine" in machines.events(1)
+        assert (machines.working_directories[1] / "best.pt").stat().st_size == 10**7
+
+
 def test_scale_without_worker_0_moves_run_back_without_losing_a_step(machines: Machines) -> None:
     machines.hosts[0].plug()
     machines.wait(lambda: status(machines) == "running", "an answer")

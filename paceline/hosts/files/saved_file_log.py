@@ -12,23 +12,26 @@ from pathlib import Path
 
 from paceline.core.process.machine_directories import as_on_first_machine
 from paceline.hosts.files.file_requests import PublishSavedFiles, decode_json
-from paceline.protocol.hosts.file_plan import is_within
+from paceline.protocol.hosts.file_plan import WEIGHT_SUFFIXES, is_within
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.saved_files import SavedFile, SavedVersions, Writer
 from paceline.system.paths import abspath, join_path
 
 SAVED_FILES_LOG = "logs/saved-files.log"  # among the logs, so that the standby has it too
+WEIGHTS_OFFSET_KEY = "weights_log_offset"  # in the state of a checkpoint that the standby writes
 _MAX_SETUP_FILES = 100  # in one line; more are a data set that the script has unpacked
 
 Roots = dict[str, Path]  # "work": the working directory; "run": the run's directory
 
 
 class SavedFileLog:
-    """``path_by_name``: where each file was last saved, if the script ran on this machine."""
+    """``path_by_name``: where each file was last saved, if the script ran on this machine.
+    ``weights_offset``: the end of the last line about weights that the standby is to get."""
 
     def __init__(self, roots: Roots) -> None:
         self.roots = roots
         self.path_by_name = dict[str, str]()
+        self.weights_offset = 0
         self._versions = SavedVersions()
         self._history = set[tuple[str, int]]()
         self._offset = 0
@@ -54,6 +57,8 @@ class SavedFileLog:
                 self._versions.add(publication.writer, {name: file})
                 self._history.add((name, file.mtime_ns))
                 self.path_by_name[name] = join_path(abspath(self.roots["work"]), path)
+                if name.endswith(WEIGHT_SUFFIXES) and file.may_travel and not publication.writer.host:
+                    self.weights_offset = self._offset
 
     def _name(self, logged_path: str) -> str:
         path = as_on_first_machine(join_path(abspath(self.roots["work"]), logged_path))

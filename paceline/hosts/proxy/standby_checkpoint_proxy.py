@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from paceline.core.restart import reduce_history
 from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.hosts.files.saved_file_log import WEIGHTS_OFFSET_KEY, SavedFileLog
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts import mirror_messages
@@ -32,6 +34,7 @@ class ProxyStandby:
         self._optimizer_index = index
         self._reduce_history_path = str(runtime.directory / reduce_history.FILE_NAME)
         self._sent_reduce_history_bytes = 0
+        self._saved_files = SavedFileLog({"work": Path.cwd(), "run": runtime.directory})
 
     def keep_last_step(self) -> None:
         """Waits until the worker's parameters and state may be overwritten."""
@@ -46,6 +49,8 @@ class ProxyStandby:
         """
         with self._runtime.context.lock:
             state = self._runtime.checkpoint_state_after_step(self._optimizer_index, step)
+        self._saved_files.read_new_lines()
+        state[WEIGHTS_OFFSET_KEY] = self._saved_files.weights_offset  # the standby's copy of the log may lag
         start = self._sent_reduce_history_bytes
         end = self._sent_reduce_history_bytes
         data = b""

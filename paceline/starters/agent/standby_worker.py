@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.restart import reduce_history
 from paceline.errors import PacelineError
+from paceline.hosts.files.saved_file_log import WEIGHTS_OFFSET_KEY
 from paceline.protocol.hosts.mirror_messages import STANDBY_CHOSEN, STANDBY_NOT_CHOSEN
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.agent.worker_processes import ProcessTracker, TrackedProcess, WorkerStarter
@@ -80,11 +82,13 @@ class StandbyWorkerHandle:
         return parent_socket
 
 
-def collect_standby_checkpoint(worker: socket.socket, directory: Path, checkpoints: CheckpointStore) -> str | None:
+def collect_standby_checkpoint(
+    worker: socket.socket, directory: Path, checkpoints: CheckpointStore, describe_late_weights: Callable[[int], str]
+) -> str | None:
     """Waits for the worker's checkpoint of the last step, and adds it to ``checkpoints``.
 
     Returns None on success; else the reason, or "" if no worker has answered. ``directory``: the directory of this
-    machine's agent process.
+    machine's agent process. ``describe_late_weights(weights_offset)`` returns a reason against the checkpoint, or "".
     """
     checkpoint_directory = directory / _LAST_STEP_DIRECTORY
     try:
@@ -94,6 +98,8 @@ def collect_standby_checkpoint(worker: socket.socket, directory: Path, checkpoin
                 return response.decode(errors="replace").strip()
             checkpoint = CheckpointStore(checkpoint_directory).load_documents()
             if checkpoint.step >= max(map(step_from_checkpoint_path, checkpoints.list_checkpoint_paths()), default=0):
+                if why := describe_late_weights(checkpoint.json_documents["state"].get(WEIGHTS_OFFSET_KEY, 0)):
+                    return why
                 checkpoints.directory.mkdir(exist_ok=True)
                 replace_file(
                     checkpoint_directory / reduce_history.FILE_NAME,

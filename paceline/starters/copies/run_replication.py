@@ -175,6 +175,8 @@ class ReplicaSender(threading.Thread):
                 for _ in range(_SAVE_POLLS_PER_INTERVAL):
                     self._finish_event.wait(_SEND_INTERVAL_S / _SAVE_POLLS_PER_INTERVAL)
                     if self._is_peer_standby_fn() and not self._finish_event.is_set() and self._are_saved_files_due():
+                        if self._has_unsent_save:
+                            self._send_run_files()  # the standby needs the log's line about the file too
                         self._send_saved_files()
             self._send_run_files()
             if self.is_failing_over and self._is_peer_standby_fn():

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.config import Job
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.restart.created_directories import DIRECTORY_LIST_FILE
 from paceline.errors import format_names
 from paceline.hosts.files.file_planner import is_withheld_by_job
@@ -23,6 +24,7 @@ from paceline.network.files.file_fetching import fetch_files
 from paceline.network.files.file_protocol import PARTIAL_DIRECTORY, FileEntry, encode_listing
 from paceline.network.files.file_server import FileServer, file_version
 from paceline.protocol.hosts.file_plan import WEIGHT_SUFFIXES
+from paceline.protocol.hosts.saved_files import SavedFile
 from paceline.starters.copies.result_files import (
     MAX_FILES,
     FetchedFiles,
@@ -165,20 +167,46 @@ def install_saved_files(agent_directory: Path, roots: Roots) -> FetchedFiles:
     return place_staged_files(directory, sorted(names), log, saved_names=names)
 
 
+def describe_late_weights(agent_directory: Path, roots: Roots, weights_offset: int) -> str:
+    """Names weights that the script has saved since the copied checkpoint, and that have not arrived; else "". Only a
+    run that continues from that checkpoint saves them again. ``weights_offset``: that of the coordinator's log."""
+    log = SavedFileLog(roots)
+    log.read_new_lines()
+    if log.weights_offset < weights_offset:
+        return "the script's last save had not reached this machine"
+    checkpoints = CheckpointStore(roots["run"]).list_checkpoint_paths()[-1:]
+    checkpoint_ns = min((file.stat().st_mtime_ns for path in checkpoints for file in path.iterdir()), default=0)
+    late = []
+    for name, files in _iter_coordinator_weights(log):
+        is_due = is_script_file(name) and any(file.may_travel and file.mtime_ns > checkpoint_ns for file in files)
+        # A file at the path itself may be the user's, from before the run.
+        copies = filter(Path.is_file, (standby_files_directory(agent_directory) / name, log.locate(name)))
+        if is_due and not any(log.is_last_version(name, path.stat().st_mtime_ns) for path in copies):
+            late.append(name.partition("/")[2])
+    return f"the last version of {format_names(late)} had not reached this machine" if late else ""
+
+
 def list_missing_weights(roots: Roots, *, is_after_last_step: bool) -> list[Path]:
     """Returns the files of weights whose last version only the lost coordinator's machine has. A run that continues
     from a copied checkpoint has all that may travel, or saves them again."""
     log = SavedFileLog(roots)
     log.read_new_lines()
     missing = []
-    for name in log.path_by_name:
-        files = [file for writer, file in log.find_versions(name).items() if not writer.host]
+    for name, files in _iter_coordinator_weights(log):
         is_copied = is_script_file(name) and any(file.may_travel for file in files)
-        if files and name.endswith(WEIGHT_SUFFIXES) and (is_after_last_step or not is_copied):
+        if is_after_last_step or not is_copied:
             path = log.locate(name)
             if not path.is_file() or log.is_superseded(name, path.stat().st_mtime_ns):
                 missing.append(path)
     return missing
+
+
+def _iter_coordinator_weights(log: SavedFileLog) -> Iterator[tuple[str, list[SavedFile]]]:
+    """Yields each file of weights that workers on the coordinator's machine have saved, with their last versions."""
+    for name in log.path_by_name:
+        files = [file for writer, file in log.find_versions(name).items() if not writer.host]
+        if files and name.endswith(WEIGHT_SUFFIXES):
+            yield name, files
 
 
 def _list_stored_files(directory: Path) -> Iterator[str]:

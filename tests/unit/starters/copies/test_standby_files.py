@@ -13,7 +13,7 @@ from paceline.config import Job
 from paceline.core.process.machine_directories import as_on_this_machine
 from paceline.extensions.ddp.replayed_files import FileLookups
 from paceline.hosts.files.file_requests import PublishSavedFiles, encode_json
-from paceline.hosts.files.saved_file_log import SAVED_FILES_LOG
+from paceline.hosts.files.saved_file_log import SAVED_FILES_LOG, SavedFileLog
 from paceline.network.files.file_protocol import encode_listing
 from paceline.network.files.file_server import FileServer
 from paceline.protocol.hosts.link_session import InvalidMessageError
@@ -22,6 +22,7 @@ from paceline.starters.copies.result_files import FetchedFiles, fetch_script_fil
 from paceline.starters.copies.run_listing import ScriptFiles
 from paceline.starters.copies.standby_files import (
     SavedFileSelector,
+    describe_late_weights,
     install_saved_files,
     list_missing_weights,
     standby_files_directory,
@@ -141,6 +142,28 @@ def test_standby_keeps_files_of_own_workers_and_of_user(first: Machine, standby:
     first.send_to(standby)
     assert standby.take_over().replaced == [standby.work / "runs/a/replaced/best.pt"]
     assert standby.files == {"best.pt": "first", "log.txt": "own", "runs/a/replaced/best.pt": "last week's"}
+
+
+def test_weights_are_late_until_they_arrive_or_a_checkpoint_follows(first: Machine, standby: Machine) -> None:
+    def describe() -> str:
+        (log := SavedFileLog(first.roots)).read_new_lines()
+        return describe_late_weights(standby.agent, standby.roots, log.weights_offset)
+
+    standby.write("best.pt", "last week's")
+    first.save("own-data.pt", "x", may_travel=False)
+    first.save("log.txt", "x")
+    assert describe() == ""
+    for epoch in "12":
+        first.save("best.pt", epoch)
+        assert "last save" in describe()
+        shutil.copy(first.log, standby.log)
+        assert "best.pt" in describe()
+        first.send_to(standby)
+        assert describe() == ""
+    first.save("deleted-by-a-subprocess.pt", "x")
+    shutil.copy(first.log, standby.log)
+    standby.write("runs/a/checkpoints/step-00000009/state.json", "{}")
+    assert describe() == ""
 
 
 def test_late_weights_are_reported_and_not_replaced_by_older_version(first: Machine, standby: Machine) -> None:
