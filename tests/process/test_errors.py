@@ -76,8 +76,9 @@ def test_traceback_is_first_and_has_only_user_frames(rank: int, runner: Runner) 
 @pytest.mark.long
 def test_syntax_error_is_reported_in_python_format(runner: Runner) -> None:
     ended = runner.run("import paceline\n\nrun = paceline.init(\n")
-    assert "SyntaxError: '(' was never closed" in assert_failed(ended, 1)
+    assert (ended.code, ended.error) == (1, "train.py has a syntax error in line 3\n")
     traceback = ended.err[: ended.err.index("error: ")]
+    assert "SyntaxError: '(' was never closed" in traceback
     assert re.search(r'^  File ".*train\.py", line 3$', traceback, re.MULTILINE)
     assert "paceline/engine" not in traceback
 
