@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -19,11 +18,11 @@ from paceline.core.checkpoint.safetensors import DTYPES
 from paceline.core.memory.spill_files import read_only_tensor
 from paceline.core.params.flat_layout import is_remote
 from paceline.core.patches import patch_list
-from paceline.core.variables.checksums import has_freed_storage, is_plain_dense
+from paceline.core.variables.checksums import as_byte_array, has_freed_storage, is_plain_dense
 
 _MAX_DEPTH = 4  # of nested containers
 _MAX_ITEMS = 100  # of a list, which may be a script's whole data
-_NUM_FIRST_VALUES = 8  # these tell most tensors of one shape apart
+_NUM_SAMPLED_VALUES = 4096  # of each tensor
 _DTYPE_BY_CODE = {code: getattr(torch, name, None) for name, (code, _) in DTYPES.items()}
 _COMPARED_DTYPES = (torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64)
 _saved_ids = set[int]()  # of parameters
@@ -78,29 +77,22 @@ def _record_copies(tensors: Iterable[Tensor]) -> None:
     saved = [each for each in tensors if each.shape in shapes]
     # The values of a pipeline's other stages would have to be fetched again, so the local stage decides.
     record_saved(filter(is_remote, unsaved) if saved else ())
-    copies_by_key = dict[object, list[Tensor]]()
+    hashes_by_dtype = dict[torch.dtype, set[int]]()
     for tensor in filter(_has_values, saved):
-        copies_by_key.setdefault(_lookup_key(tensor, tensor.dtype), []).append(tensor)
-    for dtype in {copies[0].dtype for copies in copies_by_key.values()}:
-        for parameter in filter(_has_values, unsaved):
-            if any(map(partial(_is_copy, parameter), copies_by_key.get(_lookup_key(parameter, dtype), ()))):
-                record_saved([parameter])
+        hashes_by_dtype.setdefault(tensor.dtype, set()).add(_hash_sample(tensor, tensor.dtype))
+    for dtype, hashes in hashes_by_dtype.items():
+        comparable = (each for each in unsaved if _has_values(each) and each.is_complex() == dtype.is_complex)
+        record_saved(each for each in comparable if _hash_sample(each, dtype) in hashes)
 
 
 def _has_values(tensor: Tensor) -> bool:
     return tensor.dtype in _COMPARED_DTYPES and is_plain_dense(tensor) and not has_freed_storage(tensor)
 
 
-def _lookup_key(tensor: Tensor, dtype: torch.dtype) -> object:
-    row = tensor.detach()[(0,) * (tensor.dim() - 1)] if tensor.numel() else tensor.detach()
-    first = row.reshape(-1)[:_NUM_FIRST_VALUES]
-    return tensor.shape, dtype, first.is_complex() == dtype.is_complex and str(first.cpu().to(dtype).tolist())
-
-
-def _is_copy(parameter: Tensor, saved: Tensor) -> bool:
-    """Reads no values if ``saved`` is a view of the parameter, as in a ``state_dict``."""
-    is_view = (parameter.data_ptr(), parameter.stride()) == (saved.data_ptr(), saved.stride())
-    return is_view or torch.equal(parameter.detach().cpu().to(saved.dtype), saved.detach().cpu())
+def _hash_sample(tensor: Tensor, dtype: torch.dtype) -> int:
+    """Hashes the shape and evenly spaced values. Comparing all values would take longer than saving them."""
+    sample = tensor.detach().reshape(-1)[:: tensor.numel() // _NUM_SAMPLED_VALUES | 1]
+    return hash((tensor.shape, as_byte_array(sample.cpu().to(dtype)).tobytes()))
 
 
 def _iter_tensors(value: object, depth: int) -> Iterator[Tensor]:
