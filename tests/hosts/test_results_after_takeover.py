@@ -98,7 +98,7 @@ def test_saved_files_reach_standby_and_final_ones_replace_them_on_first_machine(
         assert [(machines.disks[0] / name).read_text() for name in ("best.pt", "last.pt")] == ["a", "ab"]
 
 
-def test_run_goes_back_to_save_weights_again_that_have_not_reached_standby(tmp_path: Path) -> None:
+def test_weights_that_standby_lacks_are_saved_again(tmp_path: Path) -> None:
     if why := unavailable_reason():
         pytest.skip(why)
     saves = '        if run.is_main and kept.steps == 30:\n            open("best.pt", "wb").write(os.urandom(10**7))\n'
