@@ -28,7 +28,7 @@ from paceline.core.variables.object_attributes import can_create_instance, set_a
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
 from paceline.core.variables.setup_objects import iter_references
-from paceline.core.variables.tensor_views import TensorView, part_of, share_memory
+from paceline.core.variables.tensor_views import TensorView, part_of, share_array_memory, share_memory
 from paceline.core.variables.value_capture import CONTAINER_TYPES, ValueCapture, qualified_type_name
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 
@@ -76,10 +76,23 @@ class ValueRestorer:
         except Exception:  # noqa: BLE001  also of the script's own subclass of a container
             self.failure_reason_by_path[path] = MISMATCH_REASON
 
-    def restore_view(self, view: TensorView) -> None:
-        """Lets a restored tensor share its base's memory again. Call this after all values are restored."""
-        base = self.value_at(view.base_path) if view.base_path else self._built_values_by_id.get(view.base_id)
-        share_memory(self._built_values_by_id.get(view.object_id), base, view)
+    def restore_views(self, views: Iterable[TensorView]) -> bool:
+        """Lets restored tensors and arrays share their base's memory again. Call this after all values are restored.
+        Returns True if it has made new arrays: the caller must then restore all values again, which installs them."""
+        built = self._built_values_by_id
+        has_new_arrays = False
+        for view in sorted(views, key=lambda view: view.base_strides is None):  # a base must have its final memory
+            base = self.value_at(view.base_path) if view.base_path else built.get(view.base_id)
+            if view.base_strides is not None:
+                share_memory(built.get(view.object_id), base, view)
+            elif (value := built.get(view.object_id)) is not (part := share_array_memory(value, base, view)):
+                built[view.object_id] = part
+                has_new_arrays = True
+        if has_new_arrays:
+            kept = {key: value for key, value in built.items() if issubclass(type(value), torch.Tensor | np.ndarray)}
+            self._built_values_by_id = kept
+            self._overwritten_ids = set(map(id, kept.values()))
+        return has_new_arrays
 
     def set_value(self, path: VariablePath, value: Any) -> None:
         with suppress(LookupError):  # ``restore_value`` reports the path

@@ -27,7 +27,7 @@ from paceline.core.variables.moved_devices import (
 from paceline.core.variables.setup_objects import find_setup_objects
 from paceline.core.variables.setup_texts import SetupTexts
 from paceline.core.variables.temporary_paths import temporary_root
-from paceline.core.variables.tensor_views import TensorView, find_views, saved_tensors_by_id
+from paceline.core.variables.tensor_views import TensorView, find_array_views, find_views, saved_tensors_by_id
 from paceline.core.variables.text_hashes import hash_text
 from paceline.core.variables.timers import Timers
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
@@ -236,20 +236,10 @@ class VariableTracker:
             if reason == TOO_LARGE_REASON
         }
         restorer = ValueRestorer(view.scopes, view.value_capture, keeps_graphs=keeps_graphs)
-        restorer.resolve_references(change.value for change in changes)
-        for change in sorted(changes, key=lambda change: bool(change.addresses)):
-            if change.addresses:  # these come last, since the other changes may replace objects
-                change = _with_addresses(change, new_addresses | _find_new_addresses([change], restorer))
-            if any(value_nodes.paths_overlap(change.path, spared_path) for spared_path in spared):
-                restorer.record_failure_if_different(
-                    change.path, change.value, "is changed by reading the data, which has restarted"
-                )
-            elif change.is_saved:
-                restorer.restore_value(change.path, change.value)
-            else:
-                restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
-        for tensor_view in (each for change in changes for each in change.views):
-            restorer.restore_view(tensor_view)
+        _restore_changes(restorer, changes, new_addresses, spared)
+        if restorer.restore_views(each for change in changes for each in change.views):
+            holders = [change for change in changes if not _is_deletion(change)]
+            _restore_changes(restorer, holders, new_addresses, spared)
         return failures | dict.fromkeys(stale_paths, ADDRESS_REASON) | restorer.failure_reason_by_path | text_failures
 
     def reset_numbers(self, names: Collection[str]) -> None:
@@ -323,6 +313,30 @@ def diff_variables(
         yield from value_nodes.diff_values(key, before.get(key, MISSING), now, seen)
 
 
+def _restore_changes(
+    restorer: ValueRestorer,
+    changes: Sequence[VariableChange],
+    new_addresses: dict[int, int],
+    spared: Sequence[VariablePath],
+) -> None:
+    restorer.resolve_references(change.value for change in changes)
+    for change in sorted(changes, key=lambda change: bool(change.addresses)):
+        if change.addresses:  # these come last, since the other changes may replace objects
+            change = _with_addresses(change, new_addresses | _find_new_addresses([change], restorer))
+        if any(value_nodes.paths_overlap(change.path, spared_path) for spared_path in spared):
+            restorer.record_failure_if_different(
+                change.path, change.value, "is changed by reading the data, which has restarted"
+            )
+        elif change.is_saved:
+            restorer.restore_value(change.path, change.value)
+        else:
+            restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
+
+
+def _is_deletion(change: VariableChange) -> bool:
+    return isinstance(change.value, ValueNode) and change.value.kind == value_nodes.DELETED
+
+
 def _as_stored_initial(value: DescribedValue) -> DescribedValue:
     return MISSING if isinstance(value, ValueNode) else hash_text(value) if isinstance(value, str) else value
 
@@ -340,7 +354,8 @@ def _with_address_paths(changes: list[VariableChange], view: VariablesView) -> l
 
 def _with_views(changes: list[VariableChange], view: VariablesView) -> list[VariableChange]:
     saved = saved_tensors_by_id(change.value for change in changes if change.is_saved)
-    if not saved or not (found := [*find_views(saved, view.value_capture.values_by_id.values())]):
+    values = view.value_capture.values_by_id.values()
+    if not saved or not (found := [*find_views(saved, values), *find_array_views(saved, values)]):
         return changes
     unsaved_bases = {each.base_id for each in found} - saved.keys()
     paths = find_paths(view.describe_live_variables(), unsaved_bases) if unsaved_bases else {}

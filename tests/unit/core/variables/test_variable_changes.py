@@ -176,6 +176,21 @@ RESTORED = {
         "if n == 0: flat = torch.arange(4.0); a.data, b.data = flat.chunk(2)",
         "flat.neg_(), a, b",
     ),
+    "views of a new array": (
+        "parts = flat = same = None",
+        "if n == 0: flat = np.arange(8.0); same = parts = [flat[:2], flat[2:].reshape(2, 3).T, {'a': flat[::-2]}]",
+        "np.negative(flat, out=flat), parts, same is parts",
+    ),
+    "a new view of an unchanged array": (
+        "table = np.zeros((3, 5000)); a = Slotted(); rows = [a]",
+        "a.count = table[n % 3]",
+        "a.count.fill(1), table.sum(1), rows[0] is a",
+    ),
+    "arrays and tensors that share memory": (
+        "table, row, tensor, array = np.zeros((3, 2)), None, None, None",
+        "row = torch.from_numpy(table[n % 3]); tensor = torch.ones(4); array = tensor.numpy()[1:]",
+        "row.add_(1), table, array.fill(2), tensor",
+    ),
     "a new object with a device and a dtype": (
         "a = collections.defaultdict(Slotted)",
         "a[n].count = torch.device('cpu'), torch.bfloat16",
