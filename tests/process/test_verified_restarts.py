@@ -39,8 +39,9 @@ data.dataset.transform = torch.neg
 loader = DataLoader(data, batch_size=2, sampler=ShufflesInPlace())
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+EPOCHS = range(12)
 {setup}
-for epoch in range(12):
+for epoch in EPOCHS:
     for index, (inputs, targets) in enumerate(loader):
         {change}
         optimizer.zero_grad()
@@ -50,6 +51,13 @@ for epoch in range(12):
 json.dump([model.weight.tolist(), int(os.environ["COUNT"])], open("result.json", "w"))
 """
 WRAP = "import paceline\nmodel, optimizer, loader = paceline.init().wrap(model, optimizer, loader)"
+COUNTING = """data.dataset.noise, data.dataset.num_reads = torch.zeros(1), 0
+def set_noise(epoch):
+    if epoch == 1:
+        data.dataset.noise = model.bias.detach().clone()
+    return epoch
+def counting(read):
+    return lambda self, index: (setattr(self, "num_reads", self.num_reads + 1), read(self, index))[1]"""
 CHANGES = """if (epoch, index) == (1, 0):
             data.dataset.transform = torch.tanh
         if (epoch, index) == (2, 0):
@@ -99,3 +107,33 @@ def test_wrapped_script_that_lost_a_hook_is_refused_until_changes_are_allowed(ru
     for ended in (refused, runner.paceline("resume", "--steps", "99")):
         assert (ended.code, "another state of the hooks of model" in ended.err) == (3, True), ended.err
     assert runner.paceline("resume", "--steps", "99", "--allow-changes").code == 0
+
+
+@pytest.mark.long
+def test_wrapped_script_that_lost_a_logging_hook_resumes_exactly(runner: Runner) -> None:
+    change = "if (epoch, index) == (3, 2): model.register_forward_hook(lambda *args: print(args[2].mean().item()))"
+    resumed = stop_and_resume(runner, WRAP, change)
+    assert (resumed.code, "the logging hooks of model" in resumed.out + resumed.err) == (0, True), resumed.err
+    weights, _ = read_result(runner)
+    undisturbed = runner.paceline("run", "--workers", "1", "train.py")
+    assert (weights, "warning" in undisturbed.out + undisturbed.err) == (read_result(runner)[0], False), undisturbed.err
+
+
+@pytest.mark.long
+def test_wrapped_script_whose_repeated_epochs_choose_other_samples_is_refused(runner: Runner) -> None:
+    change = "if (epoch, index) == (1, 0): data.indices = [int(model.bias.item() * 10**n) % 16 for n in range(8)]"
+    refused = stop_and_resume(runner, WRAP, change)
+    assert (refused.code, "another state of `data.indices`" in refused.err) == (3, True), refused.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("setup", "code"),
+    [("EPOCHS = map(set_noise, EPOCHS)", 3), ("Images.__getitem__ = counting(Images.__getitem__)", 0)],
+    ids=["setting", "counter"],
+)
+def test_attribute_that_repeated_epochs_set_otherwise_is_refused_unless_reading_changes_it(
+    runner: Runner, setup: str, code: int
+) -> None:
+    resumed = stop_and_resume(runner, f"{COUNTING}\n{setup}\n{WRAP}", "pass")
+    assert (resumed.code, "another state of `data.dataset.noise`" in resumed.err) == (code, code == 3), resumed.err

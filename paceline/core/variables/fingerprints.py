@@ -11,7 +11,7 @@ from __future__ import annotations
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import partial
@@ -25,12 +25,13 @@ import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Sampler
 
 from paceline.core.interpreter.stack_frames import cell_value
 from paceline.core.process.user_traceback import defining_module_name, is_paceline_file
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES, is_plain_dense, sampled_checksum
+from paceline.core.variables.hook_probes import HookTable, observe_next_call, original_hook
 from paceline.core.variables.object_attributes import has_plain_dict, is_captured_library
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs
 from paceline.core.variables.text_hashes import hash_text
@@ -43,6 +44,9 @@ from paceline.core.variables.variable_changes import VariablesView
 _Hashes: TypeAlias = tuple[int, int]
 IsRestoredFn: TypeAlias = Callable[[Any, str], bool]  # takes a sampler or a data set, and the name of an attribute
 
+HOOKS_PREFIX = "the hooks of "
+LOGGING_HOOKS_PREFIX = "the logging hooks of "
+
 _DATA_TYPES = (Dataset, Sampler, DataLoader)
 _LOADER_ATTRIBUTES = ("dataset", "collate_fn", "sampler", "batch_sampler")
 # The samplers of these packages compute their state from the samplers that they wrap.
@@ -52,6 +56,7 @@ _TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 _OPTIMIZER_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 _PLAIN_KINDS = (value_nodes.CYCLE, value_nodes.CONSTANT, value_nodes.DICT, value_nodes.LIST, value_nodes.COLLECTION)
 _HOOKS = "(hooks)"  # the last key of such an entry's path
+_LOGGING_HOOKS = "(logging hooks)"
 _MAX_DEPTH = 8
 _MAX_PARTS = 2000  # of one attribute
 _MAX_NUMBERS = 100_000  # a longer list of numbers is sampled
@@ -61,6 +66,10 @@ _MAX_ITEMS = 64  # any other longer container is sampled
 class Fingerprint(msgspec.Struct, array_like=True, frozen=True):
     hashes_by_name: dict[str, tuple[int, int]]  # of all that has changed since training began
     shared_names: list[str] = []  # the modules whose parameters share memory with another tensor
+    # Only with ``run.wrap``: the checksum of an observed hook's code -> True if the hook only reads tensors.
+    is_logging_by_hook: dict[int, bool] = {}
+    # Only with ``run.wrap``: the objects that were seen to change between two epochs, but never within one.
+    epoch_setting_names: list[str] = []
 
     def find_changes(self, other: Fingerprint) -> list[str]:
         """Returns the names of the objects that prevent a skip between the two fingerprints."""
@@ -87,29 +96,52 @@ class Fingerprinter:
         self._is_restored = is_restored
         self._initial_hashes: dict[VariablePath, _Hashes] = {}
         self._setup_objects: dict[int, tuple[weakref.ref[Any], VariablePath]] = {}
+        self._setup_hooks = set[int]()
         self.has_setup = False
+        self.is_logging_by_hook = dict[int, bool]()  # of the hooks that this process has observed
+        self._new_hooks = list[tuple[HookTable, int, int]]()  # of the latest fingerprint; see ``_Walk.hooks``
 
     def record_setup(self, view: VariablesView) -> None:
         """Call it when training begins, at the same place in every process."""
         self._setup_objects = {}
-        walk = _Walk(view, lambda owner, name: False, self._setup_path, is_setup=True)
+        walk = _Walk(view, lambda owner, name: False, self._setup_path, (), is_setup=True)
+        self._setup_hooks = {code for _, _, code in walk.hooks}
         for value, path in walk.objects.values():
             with suppress(TypeError):  # lists and dicts have no weak references
                 self._setup_objects[id(value)] = weakref.ref(value), path
         self._initial_hashes = {path: hashes for path, hashes, _ in walk.hash_entries()}
         self.has_setup = True
 
-    def take(self, view: VariablesView) -> Fingerprint:
-        walk = _Walk(view, self._is_restored, self._setup_path, is_setup=False)
+    def take(self, view: VariablesView, is_logging_by_hook: Mapping[int, bool] | None = None) -> Fingerprint:
+        """The logging hooks get names of their own, unless the setup has added them."""
+        known = dict(is_logging_by_hook or {})
+        logging_hooks = {code for code in known if known[code]} - self._setup_hooks
+        walk = _Walk(view, self._is_restored, self._setup_path, logging_hooks, is_setup=False)
+        self._new_hooks = [each for each in walk.hooks if each[2] not in self._setup_hooks]
         hashes_by_name = dict[str, _Hashes]()
         for path, hashes, has_settings in walk.hash_entries():
-            if hashes != (initial := self._initial_hashes.get(path)):
+            initial = (0, 0) if path[-1] == _LOGGING_HOOKS else self._initial_hashes.get(path)
+            if hashes != initial:
                 settings, rest = hashes_by_name.get(name := _format_path(path), (0, 0))
                 # A new object has no settings that count, since the script may make it anew before each use.
                 if has_settings and initial is not None and initial[0] != hashes[0]:
                     settings += hashes[0] or 1
                 hashes_by_name[name] = settings, rest + _checksum([*map(_hide_text, path), hashes])
-        return Fingerprint(hashes_by_name, walk.find_modules_with_views())
+        return Fingerprint(hashes_by_name, walk.find_modules_with_views(), known)
+
+    def observe_new_hooks(self) -> bool:
+        """Observes the next call of the latest fingerprint's unknown hooks. Returns True if that is new for any."""
+        hooks = [each for each in self._new_hooks if each[2] not in self.is_logging_by_hook]
+        started = [observe_next_call(table, key, partial(self._record_hook, code)) for table, key, code in hooks]
+        return any(started)
+
+    def _record_hook(self, code: int, is_logging: bool) -> None:
+        self.is_logging_by_hook[code] = is_logging and self.is_logging_by_hook.get(code, True)
+
+    def find_owners(self, view: VariablesView) -> dict[str, Any]:
+        """Returns the name of each unsaved attribute of a data set or a sampler, with that object."""
+        walk = _Walk(view, self._is_restored, self._setup_path, (), is_setup=False)
+        return {_format_path(path): owner for path, owner in walk.attribute_owners}
 
     def was_set_up_like(self, saved: Fingerprint, name: str) -> bool:
         """True if this process began with the settings that ``saved`` has for ``name``. A script that loads its own
@@ -131,6 +163,7 @@ class _Walk:
         view: VariablesView,
         is_restored: IsRestoredFn,
         setup_path: Callable[[Any], VariablePath | None],
+        logging_hooks: Container[int],
         *,
         is_setup: bool,
     ) -> None:
@@ -141,6 +174,9 @@ class _Walk:
         self.objects: dict[int, tuple[Any, VariablePath]] = {}  # those that are saved, or have entries of their own
         self._entries = list[tuple[VariablePath, Any, bool]]()  # (path, value, True if it may have settings)
         self._tensors = list[Tensor]()
+        self._logging_hooks = logging_hooks
+        self.hooks = list[tuple[HookTable, int, int]]()  # (table, key, checksum of the code) of each function
+        self.attribute_owners = list[tuple[VariablePath, Any]]()
         values = view.value_capture.values_by_id
         hidden = deque[tuple[VariablePath, Any, list[Any]]]()
         pending = deque[tuple[VariablePath, Any, bool]](
@@ -175,6 +211,7 @@ class _Walk:
             path, owner, saved_names = hidden.popleft()
             for name, value in self._read_unsaved_attributes(owner, saved_names):
                 self._entries.append(((*path, name), value, name[:1] != "_" and type(value) is not float))  # a timer
+                self.attribute_owners.append(((*path, name), owner))
                 is_data = issubclass(type(value), _DATA_TYPES) or (name == "dataset" and bool(_attributes(value)))
                 if is_data and id(value) not in self.objects:
                     self.objects[id(value)] = value, setup_path(value) or (*path, name)
@@ -210,8 +247,17 @@ class _Walk:
             self._tensors.append(value)
 
     def _add_hooks(self, path: VariablePath, tables: list[Any], mode: object) -> None:
-        hooks = [hook for table in tables if table for hook in list(table.values()) if not _is_own_function(hook)]
+        hooks = list[Any]()
+        logging_hooks = list[Any]()
+        for table in filter(None, tables):
+            for key, entry in list(table.items()):
+                if not _is_own_function(hook := original_hook(entry)):
+                    if (code := _hash_code(hook)) is not None:
+                        self.hooks.append((table, key, code))
+                    (logging_hooks if code in self._logging_hooks else hooks).append(hook)
         self._entries.append(((*path, _HOOKS), hooks or None, True))
+        if logging_hooks:
+            self._entries.append(((*path, _LOGGING_HOOKS), logging_hooks, True))
         self._entries.append(((*path, None), mode, False))
 
     def _read_unsaved_attributes(self, owner: Any, saved_names: list[Any]) -> Iterator[tuple[str, Any]]:
@@ -233,7 +279,9 @@ class _Walk:
         hashes_by_id = dict[int, _Hashes]()
         for path, value, has_settings in self._entries:
             if id(value) not in hashes_by_id:
-                hashes_by_id[id(value)] = _Hasher(self).hash_value(value, is_hook_list=path[-1] == _HOOKS)
+                hashes_by_id[id(value)] = _Hasher(self).hash_value(
+                    value, is_hook_list=path[-1] in (_HOOKS, _LOGGING_HOOKS)
+                )
             yield path, hashes_by_id[id(value)], has_settings
 
     def find_modules_with_views(self) -> list[str]:
@@ -332,6 +380,19 @@ class _Hasher:
                 self._add_function(value, self._rest, depth + 2)
 
 
+def list_data_objects(loader: Any) -> list[Any]:
+    """Returns the loader, and the data sets and samplers within it."""
+    found = [loader]
+    seen_ids = {id(loader)}
+    for owner in found:
+        attributes = _attributes(owner)
+        for value in (*attributes.values(), *(attributes["datasets"] if type(owner) is ConcatDataset else ())):
+            if issubclass(type(value), _DATA_TYPES) and id(value) not in seen_ids:
+                seen_ids.add(id(value))
+                found.append(value)
+    return found
+
+
 def _name_function(function: Any) -> tuple[str, int]:
     function = function.__func__ if type(function) is MethodType else function
     if type(function) is FunctionType:
@@ -339,6 +400,14 @@ def _name_function(function: Any) -> tuple[str, int]:
     kind: type = type(function)
     is_named = issubclass(kind, type) or kind.__module__ == "builtins"
     return str(getattr(function, "__qualname__", "")) if is_named else kind.__qualname__, 0
+
+
+def _hash_code(hook: Any) -> int | None:
+    """Returns None for an object: its library may look for it by its class, as torch's pruning does."""
+    if type(function := _unwrap(hook)) is not FunctionType:
+        return None
+    code = function.__code__
+    return _checksum([code.co_qualname, code.co_code, code.co_names])
 
 
 def _is_own_function(function: Any) -> bool:
@@ -370,4 +439,6 @@ def _checksum(parts: list[object]) -> int:
 def _format_path(path: VariablePath) -> str:
     """Returns a name such as ``loader.dataset.transform``. Leaves out keys that may be data."""
     keys = [key for key in path[2:] if type(key) is str and key.isidentifier() and key[0] != "_" and len(key) < 20]
-    return f"the hooks of {path[1]}" if path[-1] == _HOOKS else ".".join((str(path[1]), *keys[:2]))
+    if path[-1] in (_HOOKS, _LOGGING_HOOKS):
+        return f"{HOOKS_PREFIX if path[-1] == _HOOKS else LOGGING_HOOKS_PREFIX}{path[1]}"
+    return ".".join((str(path[1]), *keys[:2]))

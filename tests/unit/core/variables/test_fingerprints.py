@@ -37,7 +37,7 @@ def fingerprint_after(code: str) -> Fingerprint:
     return run_script("", code)[1]
 
 
-def run_script(setup: str, code: str) -> tuple[Fingerprinter, Fingerprint]:
+def run_script(setup: str, code: str, after_snapshot: str = "") -> tuple[Fingerprinter, Fingerprint]:
     variables = {"__name__": __name__}
     exec(SETUP + setup, variables)
 
@@ -48,7 +48,12 @@ def run_script(setup: str, code: str) -> tuple[Fingerprinter, Fingerprint]:
     fingerprinter = Fingerprinter(lambda owner, name: False)
     fingerprinter.record_setup(view())
     exec(code, variables)
-    return fingerprinter, msgspec.msgpack.decode(msgspec.msgpack.encode(fingerprinter.take(view())), type=Fingerprint)
+    if after_snapshot:
+        fingerprinter.take(view())
+        fingerprinter.observe_new_hooks()
+        exec(after_snapshot, variables)
+    fingerprint = fingerprinter.take(view(), fingerprinter.is_logging_by_hook)
+    return fingerprinter, msgspec.msgpack.decode(msgspec.msgpack.encode(fingerprint), type=Fingerprint)
 
 
 @pytest.mark.parametrize(
@@ -105,3 +110,32 @@ def test_change_in_setup_of_restarted_script_is_recognized(code: str) -> None:
 def test_hook_on_another_line_ends_no_restart() -> None:
     code = "model.register_forward_hook(lambda *_: None)"
     assert fingerprint_after(code).find_differences(fingerprint_after("\n" + code)) == []
+
+
+@pytest.mark.parametrize(
+    ("code", "is_logging"),
+    [
+        ("model[0].register_forward_hook(lambda module, _, output: setattr(module, 'last', output.detach()))", True),
+        ("model[0].register_forward_hook(lambda module, _, output: print(output.float().cpu().sum().item()))", True),
+        ("model[0].register_forward_hook(lambda module, inputs, output: output)", True),
+        ("model[0].bias.register_hook(lambda gradient: print(gradient.norm()))", True),
+        ("optimizer.register_step_pre_hook(lambda *_: None)", True),
+        ("model[0].register_forward_hook(lambda module, _, output: setattr(module, 'last', output))", False),
+        ("model[0].register_forward_hook(lambda module, _, output: setattr(module, 'last', output * 2))", False),
+        ("model[0].register_forward_pre_hook(lambda module, inputs: (inputs[0] * 2,))", False),
+        ("model[0].bias.register_hook(lambda gradient: gradient.clamp(-9, 9))", False),
+        ("model[0].bias.register_hook(lambda gradient: gradient.__imul__(2))", False),
+        ("model[0].bias.register_post_accumulate_grad_hook(lambda bias: setattr(bias, 'grad', None))", False),
+        ("optimizer.register_step_post_hook(lambda *_: [model[0].bias.data.clamp_(-9, 9), None][1])", False),
+        ("from torch.nn.utils import prune; prune.identity(model[0], 'bias')", False),
+    ],
+)
+def test_only_hook_that_just_reads_tensors_is_a_logging_hook(code: str, is_logging: bool) -> None:
+    _, saved = run_script("", code, "model(torch.ones(1)).sum().backward(); optimizer.step()")
+    [name] = saved.find_differences(fingerprint_after(""))
+    assert name.startswith("the logging hooks of" if is_logging else "the hooks of")
+
+
+def test_copy_of_model_has_the_hook_that_is_being_observed() -> None:
+    check = "assert [*copy.deepcopy(model)._forward_hooks.values()] == [hook]"
+    run_script("import copy", "model.register_forward_hook(hook := lambda *_: None)", check)
