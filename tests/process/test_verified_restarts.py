@@ -137,3 +137,17 @@ def test_attribute_that_repeated_epochs_set_otherwise_is_refused_unless_reading_
 ) -> None:
     resumed = stop_and_resume(runner, f"{COUNTING}\n{setup}\n{WRAP}", "pass")
     assert (resumed.code, "another state of `data.dataset.noise`" in resumed.err) == (code, code == 3), resumed.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "code"), [("int(os.environ.get('COUNT', 0))", 0), ("None", 3)])
+def test_sampler_with_another_order_is_replayed_or_refused(runner: Runner, seed: str, code: int) -> None:
+    setup = f"ShufflesInPlace.__iter__ = lambda _: iter(random.Random({seed}).choices(range(8000), k=8))"
+    setup += "\ndata.indices = [*range(8)] * 1000"
+    resumed = stop_and_resume(runner, setup, "pass")
+    assert (resumed.code, "may differ" in resumed.out + resumed.err) == (code, False), resumed.err
+    if code:
+        assert "gives another order" in resumed.err
+    else:
+        weights, _ = read_result(runner)
+        assert (runner.python("train.py").code, read_result(runner)[0]) == (0, weights)

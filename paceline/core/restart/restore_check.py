@@ -39,6 +39,16 @@ def refuse_other_state(run: ResumedRun, names: Sequence[str]) -> None:
         refuse_or_warn(run, what, why=f"{_REASON}, and the replay has not made the same change again", fix=_FIX)
 
 
+def refuse_other_order(run: ResumedRun) -> None:
+    """Raises ConfigError, unless the user allows changes."""
+    refuse_or_warn(
+        run,
+        "the restarted script would repeat or leave out samples of the interrupted epoch",
+        why="its sampler gives another order than before",
+        fix="shuffle with torch's global generator, or with a seed that follows from the epoch's number",
+    )
+
+
 class RestoreChecker:
     """Takes and compares the fingerprints of a script with ``run.wrap``."""
 

@@ -19,7 +19,7 @@ from paceline.core.data.sample_count import count_samples
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.optimizers import inner_optimizers, parameter_set
 from paceline.core.restart.epoch_hashes import params_fingerprint
-from paceline.core.restart.restore_check import refuse_other_state
+from paceline.core.restart.restore_check import refuse_other_order, refuse_other_state
 from paceline.core.restart.restore_report import RestoreReport
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.worker import model_saves
@@ -546,8 +546,10 @@ class DdpWorker(Worker):
             self._snapshotter.restore_timers(was_stopped=self.log.is_resumed)
             self._data_check.after_replay(self._snapshotter.other_constants)
             refuse_other_state(self.runtime, self._snapshotter.differing_names)
+            if self._snapshotter.has_other_order:
+                refuse_other_order(self.runtime)
             if self.job.workers == 1 and not self.log.is_resumed:
-                raise_for_wrong_copies(differences)
+                raise_for_wrong_copies(differences.copy_path_by_key, differences.wrong_keys)
             # Only a checkpoint at ``sync`` has edits, and only if worker 0 has saved it itself, not through a proxy.
             is_resumed = self._lockstep.count_checkpoint_steps() is not None
             is_writer_local = self.rank > 0 or isinstance(self._lockstep, LockstepRuntime)

@@ -14,6 +14,7 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial, wraps
 from typing import Any
 
@@ -193,6 +194,17 @@ class TrackedBatches:
             latest = dict(self._indices.recent_indices).get(self.position.num_batches)
             self.position.order_checksum = zlib.crc32(repr(latest).encode())
         return self.position
+
+    def has_other_order(self, target: LoaderPosition) -> bool:
+        """True if this iterator is at ``target``, and the rest of its epoch provably has other samples."""
+        position = self.position
+        if isinstance(self.loader.dataset, IterableDataset) or position.num_batches != target.num_batches:
+            return False
+        with suppress(TypeError, NotImplementedError):  # a sampler need not have a length
+            if position.num_batches >= len(self.loader):
+                return False
+        is_comparable = not target.is_exhausted and position.slice_changes == target.slice_changes
+        return is_comparable and self.checked_position().order_checksum != target.order_checksum
 
     def move_to(self, target: LoaderPosition) -> str:
         """Moves the iterator to position ``target``. Returns "" on success, else why the next batches will differ."""

@@ -17,6 +17,7 @@ from paceline.core.restart.restore_report import format_variable_path, quote_nam
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.extensions.ddp.history import StepRecord, decode_records
 from paceline.extensions.ddp.replay_differences import ReplayDifferences
+from paceline.extensions.ddp.replay_failures import raise_for_wrong_copies
 from paceline.extensions.ddp.replay_log import tensor_from_bytes
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, read_watched_copies
 from paceline.protocol.restart_check import UNRESTORED_FILE
@@ -31,9 +32,11 @@ class PeerCopier:
         self._runtime = runtime
         self._snapshotter = snapshotter
         self._keys_by_peer = dict[int, set[int]]()
+        self._wrong_keys = set[int]()
 
     def request_copies(self, step: StepRecord, differences: ReplayDifferences) -> bool:
-        """Call it once the last replayed ``step`` is applied. Returns False if no rank had the same values."""
+        """Call it once the last replayed ``step`` is applied. Returns False if no rank had the same values. Raises
+        ReplayError if a wrong copy was only on this rank, unless the user allows changes."""
         name_by_key = {key: format_variable_path(path) for key, path in differences.copy_path_by_key.items()}
         for peer in self._choose_peers():
             if (peer_step := self._load_step(peer, step.number)) is not None:
@@ -42,6 +45,8 @@ class PeerCopier:
                 proven = {name_by_key[key] for key in same & differences.wrong_keys}
                 if proven:
                     self._keys_by_peer[peer] = {key for key in same if name_by_key[key] in proven}
+        self._wrong_keys = set() if self._runtime.job.allow_changes else differences.wrong_keys
+        raise_for_wrong_copies(differences.copy_path_by_key, self._wrong_keys.difference(*self._keys_by_peer.values()))
         if self._keys_by_peer:
             self._runtime.lockstep_calls.request_snapshots(step.number + 1)
         return bool(self._keys_by_peer)
@@ -53,7 +58,8 @@ class PeerCopier:
         return sorted((self._runtime.rank + offset) % num_ranks for offset in offsets)
 
     def copy_from_peers(self, number: int) -> None:
-        """Call it at the end of step ``number``. Waits for the peers' snapshots of that step."""
+        """Call it at the end of step ``number``. Waits for the peers' snapshots of that step. Raises ReplayError
+        if a peer has lost its copy too."""
         inexact = self._snapshotter.inexact_copies
         for peer, keys in self._keys_by_peer.items():
             if keys.isdisjoint(inexact):
@@ -77,6 +83,7 @@ class PeerCopier:
                     f"the same values; what it computed or saved between steps {number - 1} and {number} "
                     "used inexact ones"
                 )
+        raise_for_wrong_copies(inexact, self._wrong_keys)
 
     def pop_inexact_names(self) -> list[str]:
         """Gives up on the remaining copies, and returns their names."""

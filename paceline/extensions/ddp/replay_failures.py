@@ -6,12 +6,13 @@ replay that skips steps --> replay of all steps --> all ranks return to the last
 from __future__ import annotations
 
 import zlib
+from collections.abc import Container, Mapping
 
 from paceline.core.checkpoint.resume_refusal import OTHER_DATA_MESSAGE
 from paceline.core.process.user_traceback import format_user_error_location
 from paceline.core.restart.restore_report import format_variable_path, quote_names
+from paceline.core.variables.value_nodes import VariablePath
 from paceline.errors import ConfigError, PacelineError, ReplayError, SkipError
-from paceline.extensions.ddp.replay_differences import ReplayDifferences
 from paceline.extensions.ddp.replay_log import ReplayLog
 
 _SCRIPT_ERROR_VALUE = "an error of the script"
@@ -44,10 +45,10 @@ def raise_for_fallback(error: Exception, log: ReplayLog, rank: int) -> None:
         raise ReplayError(what, why=why, fix=fix) from error
 
 
-def raise_for_wrong_copies(differences: ReplayDifferences) -> None:
-    """Raises ReplayError, to restart from the last checkpoint, if the only worker's replay has provably got a copy of
-    the weights wrong, such as a moving average."""
-    if paths := [path for key, path in differences.copy_path_by_key.items() if key in differences.wrong_keys]:
+def raise_for_wrong_copies(path_by_key: Mapping[int, VariablePath], wrong_keys: Container[int]) -> None:
+    """Raises ReplayError, to restart from the last checkpoint, if a replay has provably got a copy of the weights
+    wrong, such as a moving average, and no other rank has that copy."""
+    if paths := [path for key, path in path_by_key.items() if key in wrong_keys]:
         raise ReplayError(
             f"the restarted script cannot compute {quote_names(dict.fromkeys(map(format_variable_path, paths)))} again",
             why="it follows from earlier weights, which no other worker has, so the later steps are trained again",

@@ -115,6 +115,7 @@ class ScriptSnapshotter:
         self._fingerprint = Fingerprint({})  # of the latest snapshot
         self.changed_names = list[str]()  # the objects that have last made two snapshots' fingerprints differ
         self.differing_names = list[str]()  # after a restore: the objects that differ from the snapshot's fingerprint
+        self.has_other_order = False  # after a restore: True if the rest of the epoch would have other samples
         self.began_before_0_7 = False
         self.is_trusted = True  # False once a skip has failed: snapshots then lack something
         self.unsaved_names: list[str] = []  # names of the values that the latest snapshot could not save
@@ -280,6 +281,7 @@ class ScriptSnapshotter:
             if snapshot.fingerprint is not None:
                 self._fingerprint = self._fingerprinter.take(self._variables.current_view())
                 self.differing_names = snapshot.fingerprint.find_differences(self._fingerprint)
+                self.has_other_order = self._has_other_order(saved)
 
         self._at_current_position(restore)
 
@@ -299,6 +301,13 @@ class ScriptSnapshotter:
                     path = (_TRAINING_SCOPE, f"buffer_sync_{index}", *change.path[start:])
                     return msgspec.structs.replace(change, path=path)
         return change
+
+    def _has_other_order(self, saved: _SavedScript) -> bool:
+        iterations = self._loaders.open_iterations().values()
+        if len(iterations) != len(saved.loaders) or self._loaders.is_read_by_thread:
+            return False
+        pairs = zip(iterations, saved.loaders, strict=True)
+        return any(each is self._loaders.latest_batches and each.has_other_order(target) for each, target in pairs)
 
     def _is_at_position(self, saved: _SavedScript) -> bool:
         def counters(loops: LoopPositions) -> list[list[list[int]]]:

@@ -1,4 +1,4 @@
-"""A killed rank gets its moving averages back from a rank that has the same, and is warned only of wrong values."""
+"""A killed rank gets its moving averages back from a rank that has the same, or the run returns to a checkpoint."""
 
 from __future__ import annotations
 
@@ -32,12 +32,11 @@ def assert_shared_averages_are_right(results) -> None:
 @pytest.mark.parametrize(
     "num_rows", [pytest.param(1, marks=pytest.mark.long), pytest.param(1 << 14, marks=pytest.mark.slow)]
 )
-def test_averages_survive_kill_and_only_own_one_is_named(num_rows: int, runner: Runner) -> None:
+def test_averages_survive_kill(num_rows: int, runner: Runner) -> None:
     """With many rows the outputs are not recorded, so the clocks and counters are in doubt too."""
     results, warnings, output = run_with_kills(runner, "0:15", num_rows=num_rows)
     assert_shared_averages_are_right(results)
-    assert results[0]["own"] > 0 > results[1]["own"]
-    assert warnings == ["`own`"], output
+    assert warnings == [], output
     assert "note: worker 0 has copied `copied`" in output
 
 
@@ -46,19 +45,20 @@ def test_averages_survive_kill_and_only_own_one_is_named(num_rows: int, runner: 
 def test_averages_survive_two_kills(kills: str, num_ranks: int, runner: Runner) -> None:
     results, warnings, output = run_with_kills(runner, kills, num_ranks)
     assert_shared_averages_are_right(results)
-    assert set(warnings) == {"`own`"}, output
+    assert warnings == [], output
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kills", "num_ranks"), [("0:15 1:15", 2), ("0:20", 2)])
-def test_averages_are_named_if_no_rank_can_give_them(kills: str, num_ranks: int, runner: Runner) -> None:
-    _, warnings, output = run_with_kills(runner, kills, num_ranks)
-    assert ["`copied`" in warning for warning in warnings] == [True] * len(kills.split()), output
-    assert "has copied" not in output
-
-
-@pytest.mark.long
-def test_only_worker_returns_to_checkpoint_for_exact_averages(runner: Runner) -> None:
-    results, warnings, output = run_with_kills(runner, "0:15", 1)
+@pytest.mark.parametrize(("kills", "num_ranks"), [("0:15", 1), ("0:15 1:15", 2), ("0:15 own", 2)])
+def test_run_returns_to_checkpoint_if_no_other_rank_has_an_average(kills: str, num_ranks: int, runner: Runner) -> None:
+    results, warnings, output = run_with_kills(runner, kills, num_ranks)
     assert_shared_averages_are_right(results)
-    assert (warnings, "cannot compute `copied`" in output) == ([], True), output
+    assert (warnings, "cannot compute `" in output) == ([], True), output
+    assert results == run_with_kills(runner, kills, num_ranks)[0]  # a kill happens only once
+
+
+@pytest.mark.long
+def test_averages_are_named_after_kill_behind_last_step(runner: Runner) -> None:
+    _, warnings, output = run_with_kills(runner, "0:20")
+    assert ["`copied`" in warning for warning in warnings] == [True], output
+    assert "has copied" not in output

@@ -202,7 +202,8 @@ for step in range(20):
     flat = flat.lerp(torch.nn.utils.parameters_to_vector(module.parameters()).data, 0.1)
     if step > 5:
         late.lerp_(module.bias.data, 0.1)
-    own += module.bias.data * (1 - 2 * rank * (step > 5))  # the same on all ranks at the last snapshot
+    if "own" in sys.argv:
+        own += module.bias.data * (1 - 2 * rank * (step > 5))  # the same on all ranks at the last snapshot
     timer.total += time.perf_counter() - timer.start
     timer.start = time.perf_counter()
     timer.window = (timer.window + 1) % 7
