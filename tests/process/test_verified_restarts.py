@@ -120,7 +120,7 @@ def test_wrapped_script_that_lost_a_logging_hook_resumes_exactly(runner: Runner)
 
 
 @pytest.mark.long
-def test_wrapped_script_whose_repeated_epochs_choose_other_samples_is_refused(runner: Runner) -> None:
+def test_wrapped_script_is_refused_if_repeated_epochs_choose_other_samples(runner: Runner) -> None:
     change = "if (epoch, index) == (1, 0): data.indices = [int(model.bias.item() * 10**n) % 16 for n in range(8)]"
     refused = stop_and_resume(runner, WRAP, change)
     assert (refused.code, "another state of `data.indices`" in refused.err) == (3, True), refused.err

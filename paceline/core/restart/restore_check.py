@@ -97,7 +97,8 @@ class RestoreChecker:
                 self._names_changed_within_epoch += [name for name in names if not before.has_other_settings(name)]
 
     def _warn_of_changes_within_epoch(self, now: Fingerprint) -> None:
-        changed, self._names_changed_within_epoch = dict.fromkeys(self._names_changed_within_epoch), []
+        changed = dict.fromkeys(self._names_changed_within_epoch)
+        self._names_changed_within_epoch = []
         if names := [name for name in changed if now.has_other_settings(name) and LOGGING_HOOKS_PREFIX not in name]:
             self._has_warned = True
             what = f"{quote_names(names)} changed within an epoch, so a later restart or resume may be refused"
