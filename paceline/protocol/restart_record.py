@@ -29,3 +29,5 @@ class RestartRecord(msgspec.Struct, array_like=True, frozen=True):
     # From after its last step. Without a position, None means that the rank began with the script's own numbers.
     kept_numbers: NumbersByName | None = None
     kept_position: BatchPosition | None = None
+    # True if the script has ended an epoch or evaluated since its last snapshot, which no replay can repeat exactly.
+    is_snapshot_outdated: bool = False

@@ -38,10 +38,10 @@ def launch_locally(
 
     def on_record(record: Record) -> None:
         nonlocal has_only_copy, summary
-        has_only_copy |= isinstance(record, Wrapped) and record.groups == ON_DEVICE
+        has_only_copy |= job.is_ddp_script and isinstance(record, Wrapped) and record.groups == ON_DEVICE
         if isinstance(record, Started):
             options["directory"] = Path(record.directory)
-        if isinstance(record, Summary) and job.is_ddp_script and record.status == "failed":
+        if isinstance(record, Summary) and record.status == "failed":
             summary = record  # held back, since the run may continue
         else:
             watch(record)

@@ -94,8 +94,11 @@ def train(x):
     global total
     process_context.current_worker.script_loops.script_variables.time_budget.record_snapshot_cost(1000, 0)
     total += weight.item() * x.item()
-    if run.step == 8 and "STOP" in os.environ:
+    if run.step == int(os.environ.get("STOP", -1)):
         stop()
+    if str(run.step) == os.environ.get("KILL") and run.rank == 0 and not os.path.exists("killed"):
+        os.mkdir("killed")
+        os.kill(os.getpid(), 9)
     step()
 
 @torch.no_grad()
@@ -153,7 +156,72 @@ def test_checkpoint_before_evaluation_needs_no_time_for_snapshots(shape: str, op
     arguments = *options.split(), "--check-first-step", "off"
     (expected,) = re.findall("result:.*", runner.run(script, *arguments).out)
     if "--checkpoint-every" not in options:
-        assert runner.start_run(script, *arguments, STOP="1").end().code == 130
+        assert runner.start_run(script, *arguments, STOP="8").end().code == 130
     ended = runner.paceline("resume", *["--steps", "99"] * ("--checkpoint-every" in options))
     assert "continues after step 9," in ended.out + ended.err
     assert (expected in ended.out, "may differ" in ended.out + ended.err) == (True, False), ended.out + ended.err
+
+
+@pytest.mark.parametrize(
+    ("shape", "options", "origin"),
+    [
+        pytest.param("break", "--workers 1", "start", marks=pytest.mark.slow),
+        pytest.param("within", "--workers 2 --checkpoint-every 7", "checkpoint of step 7", marks=pytest.mark.long),
+        pytest.param(
+            "break", "--hosts localhost:2 --checkpoint-every 7", "checkpoint of step 7", marks=pytest.mark.long
+        ),
+    ],
+)
+def test_kill_without_time_for_snapshots_returns_to_checkpoint(
+    shape: str, options: str, origin: str, runner: Runner
+) -> None:
+    script = SETUP + EVALUATED_LOOP.format(epoch=EPOCHS[shape]) + "assert history  # so it is not only printed"
+    arguments = *options.split(), "--check-first-step", "off"
+    (expected,) = re.findall("result:.*", runner.run(script, *arguments).out)
+    ended = runner.start_run(script, *arguments, KILL="10").end()
+    text = ended.out + ended.err
+    assert f"the run continues from the {origin}" in text
+    assert (ended.code, expected in ended.out, "may differ" in text) == (0, True, False), text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "stop"),
+    [("--pace async", {"STOP": "8"}), ("--steps 9 --checkpoint-every 9", {})],
+    ids=["async", "steps"],
+)
+def test_stop_before_evaluation_loses_no_epoch(options: str, stop: dict[str, str], runner: Runner) -> None:
+    script = SETUP + EVALUATED_LOOP.format(epoch=EPOCHS["break"])
+    runner.start_run(script, *options.split(), "--workers", "1", "--check-first-step", "off", **stop).end()
+    ended = runner.paceline("resume", "--steps", "99")
+    assert re.search(r"result: 12 .* \[18.0, 30.0, 42.0, 54.0\]", ended.out), ended.out + ended.err
+
+
+# The time for snapshots is spent in the third epoch, and the worker dies in the sixth.
+SHORT_EPOCHS = """
+best = 0.0
+for epoch in range(8):
+    for x in loader:
+        loss = weight * 1
+        step()
+        if run.step == 42 and not os.system("mkdir killed"):
+            os.kill(os.getpid(), 9)
+    if epoch == 2:
+        process_context.current_worker.script_loops.script_variables.time_budget.record_snapshot_cost(1000, 0)
+    {after_epoch}
+print("result:", run.step, best)
+"""
+KEEP_BEST = "if best < weight.item() <= 40: best = weight.item()"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("after_epoch", "best"), [("print(loss.item())", 0.0), (KEEP_BEST, 40.0)], ids=["print", "best"]
+)
+def test_kill_in_short_epochs_repeats_steps_only_if_needed(after_epoch: str, best: float, runner: Runner) -> None:
+    ended = runner.run(
+        SETUP + SHORT_EPOCHS.format(after_epoch=after_epoch), "--workers", "1", "--check-first-step", "off"
+    )
+    text = ended.out + ended.err
+    assert f"result: 64 {best}" in ended.out, text
+    assert ("continues from the start" in text, "may differ" in text) == (bool(best), False), text

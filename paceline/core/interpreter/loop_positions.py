@@ -183,6 +183,12 @@ def is_fetching_in_for_loop(scopes: Mapping[str, VariableScope]) -> bool:
     return any(_is_fetching_item(scope, loop) for loop in enclosing_loops(scope.frame.f_code, scope.frame.f_lasti))
 
 
+def is_counting_items(scopes: Mapping[str, VariableScope]) -> bool:
+    """True if the ``for`` loop that is fetching an item counts its items, as with ``enumerate`` or ``islice``."""
+    num_counters = sum(len(counters) for loops in loop_positions(scopes).values() for counters in loops)
+    return num_counters > len(outer_loop_positions(scopes))
+
+
 def library_name_running_loop(scopes: Mapping[str, VariableScope]) -> str:
     """Returns the name of the library that runs the loop over the loader; "" if the script runs the loop itself."""
     inner = [scope for scope in scopes.values() if scope.frame is not None]

@@ -77,6 +77,14 @@ class RestartRecorder:
     def save_kept_numbers(self, position: BatchPosition | None, numbers: NumbersByName) -> None:
         self._write(replace(self._record, kept_numbers=numbers, kept_position=position))
 
+    @property
+    def is_snapshot_outdated(self) -> bool:
+        return self._record.is_snapshot_outdated
+
+    def set_snapshot_outdated(self, is_outdated: bool) -> None:
+        if is_outdated != self.is_snapshot_outdated:
+            self._write(replace(self._record, is_snapshot_outdated=is_outdated))
+
     def before_batch(self, counts: tuple[SchedulerCount, ...], position: tuple[int, int] = (0, 0)) -> None:
         """``position``: (ID of the epoch, number of batches read). Call it without one when no batch is left."""
         self._measure_scheduler_rates([count.steps for count in counts], is_loop_over=not position[0])
@@ -91,7 +99,8 @@ class RestartRecorder:
         if position[0]:  # otherwise a dummy batch may follow, after which the record is restored again
             self.predecessor_record = None
         self._num_steps_at_record = self._progress.num_worker_steps
-        self._write(RestartRecord(*fields, period_start, self._record.kept_numbers, self._record.kept_position))
+        kept = self._record.kept_numbers, self._record.kept_position
+        self._write(RestartRecord(*fields, period_start, *kept, self.is_snapshot_outdated))
 
     def is_last_batch_unused(self, loader: int) -> bool:
         """True if the script has left its loop over ``loader`` with ``break``, before a step on the last batch."""

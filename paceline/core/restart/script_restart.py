@@ -39,7 +39,16 @@ from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.loader_iterator import ShardQueries
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
+from paceline.core.interpreter.loop_positions import (
+    find_per_step_variables,
+    for_loop_target_variables,
+    is_counting_items,
+)
+from paceline.core.interpreter.stack_frames import (
+    call_stack_checksum,
+    is_in_next_without_stop_handler,
+    user_scopes_on_stack,
+)
 from paceline.core.restart.epoch_skipping import EpochSkipper
 from paceline.core.restart.kept_numbers import KeptNumbers
 from paceline.core.restart.log_files import regular_file_size
@@ -62,7 +71,7 @@ from paceline.core.schedules.schedulers import can_step_without_metric
 from paceline.core.steps.script_gradients import ScriptGradients
 from paceline.core.variables.saved_variables import SavedVariables
 from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
-from paceline.errors import format_warning
+from paceline.errors import ReplayError, format_warning
 from paceline.protocol import messages
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.restart_plan import LoopId, RestartAction, SnapshotView, next_snapshot_action, plan_replay
@@ -72,6 +81,11 @@ RestorerT = TypeVar("RestorerT", bound=VariableRestorer)
 NOT_REACHED_REASON = "saved in a loop that the script has not come to"
 CYCLE_REASON = "itertools.cycle repeats the batches that it has seen, and a restarted script does not read all again"
 CYCLE_FIX = "in place of itertools.cycle(loader), use (batch for _ in itertools.count() for batch in loader)"
+
+
+class StopRequest(Protocol):
+    @property
+    def is_stop_requested(self) -> bool: ...
 
 
 class RunConnection(Protocol):
@@ -90,6 +104,9 @@ class RunConnection(Protocol):
 
     @property
     def loop_calls(self) -> LoopCalls: ...
+
+    @property
+    def lockstep_calls(self) -> StopRequest: ...
 
     @property
     def is_main(self) -> bool:
@@ -213,6 +230,7 @@ class ScriptRestart:
         self._undo_replay: Callable[[], None] | None = None
         self._frozen_state = ExitStack()  # closing this stack undoes the replay and unfreezes the schedulers
         self._values_before_first_step: DescribedVariables = {}
+        self._reassigned_variables = set[tuple[str, str]]()  # the script's loops set these without the snapshot
         self._was_main_worker = runtime.rank == 0
         self._has_warned_of_nested_loader = False
         self._partly_cached_loader: int | None = None  # set while a cycle over it lacks batches, until its loop ends
@@ -341,6 +359,10 @@ class ScriptRestart:
         """Returns how many batches the loader must read again, at most ``num_rereadable``."""
         saved = self.snapshot_to_restore
         assert saved is not None
+        # A stopping run must not return to its checkpoint, since it would then train on.
+        may_return = self._reason == REPLACED and not self._runtime.lockstep_calls.is_stop_requested
+        if may_return and self._variable_calls.load_restart_record().is_snapshot_outdated:
+            self._raise_if_state_is_lost(saved, loop)
         plan = plan_replay(
             self._variable_calls.num_batches_since_snapshot(),
             is_real=loop.is_real_training,
@@ -361,6 +383,25 @@ class ScriptRestart:
         kind = ReadAheadRestorer if saved.read_ahead and not plan.is_snapshot_outdated else VariableRestorer
         self.create_restorer(kind, saved, loop, plan.num_batches, rereads=plan.rereads)
         return plan.num_batches if plan.rereads else 0
+
+    def _raise_if_state_is_lost(self, saved: SavedVariables, loop: OutermostLoaderLoop) -> None:
+        """Raises ReplayError, which returns the run to its last checkpoint, unless training needs nothing from this
+        outdated snapshot: the script does not count its batches, and only prints the values that it carries along."""
+        scopes = user_scopes_on_stack()
+        self._reassigned_variables = for_loop_target_variables(scopes) | find_per_step_variables(scopes)
+        names = self._names_in_snapshot(saved)
+        if not loop.epoch:  # a snapshot from before the first evaluation does not show which variables change
+            names = [ALL_VARIABLES_LABEL]
+        elif not loop.is_for_loop or is_counting_items(scopes):
+            names.append("its count of batches")
+        report = RestoreReport()
+        report.add_unrestored(names, OUTDATED_SNAPSHOT_REASON)
+        if lost := report.pop_training_variables(OUTDATED_SNAPSHOT_REASON):
+            raise ReplayError(
+                f"the restarted script of worker {self._runtime.rank} cannot restore {lost}",
+                why="its epochs are too short for a snapshot after each, so the later steps are trained again",
+                fix="paceline resume",
+            )
 
     def create_restorer(
         self, kind: type[RestorerT], saved: SavedVariables, loop: OutermostLoaderLoop, missed: int, *, rereads: bool
@@ -438,9 +479,15 @@ class ScriptRestart:
 
     def report_snapshot_variables(self, reason: str) -> None:
         assert self._snapshot is not None
-        self._report.add_unrestored(changed_variable_names(self._snapshot.changes), reason)
+        self._report.add_unrestored(self._names_in_snapshot(self._snapshot), reason)
+
+    def _names_in_snapshot(self, saved: SavedVariables) -> list[str]:
+        names = changed_variable_names(
+            each for each in saved.changes if each.path[:2] not in self._reassigned_variables
+        )
         if self._runtime.script_state.is_saved_in_variable_snapshot:
-            self._report.add_unrestored(self._saver.kept_state.component_names(), reason)
+            names += self._saver.kept_state.component_names()
+        return names
 
     # --- stage 6: the batches after the snapshot ---
 

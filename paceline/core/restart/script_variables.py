@@ -6,6 +6,7 @@ ScriptLoopTracker --> ScriptVariables --> VariableSaver ---> VariableSnapshotSto
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 
@@ -102,6 +103,10 @@ class ScriptVariables(VariableHooks):
         self._saver.dated_names = files.dated_names
         self.time_budget = self._saver.time_budget
         self._epoch_start_budget = SnapshotTimeBudget()
+        job = runtime.job
+        # The checkpoint at ``--steps`` may fall into an evaluation, so each of the last steps takes a snapshot.
+        last_step = job.steps if job.steps and job.keeps_checkpoints else math.inf
+        self._first_of_last_steps = last_step - job.pace.local_steps - 1
         self._thread_id = threading.get_ident()
         self.restart: ScriptRestart = ScriptRestart(runtime, loops, self._saver, files)
         self._roles = LoaderRoles(runtime, self.restart, loops)
@@ -193,7 +198,7 @@ class ScriptVariables(VariableHooks):
                 loop, skip, has_stepped=self._loaders.has_stepped_in_outer_loop, will_train=will_train
             )
             if will_train:
-                self._save_snapshot_if_allowed(loop, may_follow_evaluation=True)
+                self._save_or_mark_outdated(loop, may_follow_evaluation=True)
                 # A batch prefetched in the last epoch is still in flight.
                 self._should_save_soon |= record.read_ahead is not None
 
@@ -273,10 +278,11 @@ class ScriptVariables(VariableHooks):
         is_due = (
             self._should_save_soon
             or self._must_save_snapshot
-            or (budget.may_be_due and budget.is_due(self._runtime.step_number))
+            or (self._saver.is_snapshot_outdated and self._has_time_for_snapshot)
+            or (budget.may_be_due and budget.is_due(self._runtime.step_number) and budget.has_budget_left)
         )
         if is_due and not self._roles.has_unknown_prefetcher and self._saver.is_between_steps(loop):
-            self._save_snapshot_if_allowed(loop, may_follow_evaluation=self._should_save_soon)
+            self._save_or_mark_outdated(loop, may_follow_evaluation=self._should_save_soon)
 
     def save_snapshot_for_joining_worker(self, loader: int) -> None:
         loop = self._loaders.find_outer_loop(loader)
@@ -303,7 +309,7 @@ class ScriptVariables(VariableHooks):
                 and loop.call_site not in self._step_call_sites
             ):
                 self._saver.stepless_call_sites.add(loop.call_site)
-            self._save_snapshot_if_allowed(loop)
+            self._save_or_mark_outdated(loop)
         elif loop.num_batches:
             record.has_loop_without_steps = True
 
@@ -317,15 +323,24 @@ class ScriptVariables(VariableHooks):
 
     @property
     def _must_save_snapshot(self) -> bool:
-        """True until a restarted script has saved its first snapshot. That snapshot is exempt from the time budget."""
-        return self.restart.states.snapshot is not SnapshotState.NORMAL
+        """True until a restarted script has saved its first snapshot, and in the last steps before ``--steps``."""
+        is_near_end = self._runtime.step_number >= self._first_of_last_steps
+        return is_near_end or self.restart.states.snapshot is not SnapshotState.NORMAL
 
-    def _save_snapshot_if_allowed(self, loop: OutermostLoaderLoop, *, may_follow_evaluation: bool = False) -> None:
+    @property
+    def _has_time_for_snapshot(self) -> bool:
+        """True while the time budget allows a snapshot, and after Ctrl-C, when the run's speed no longer matters."""
+        return self._saver.time_budget.has_budget_left or self._runtime.lockstep_calls.is_stop_requested
+
+    def _save_or_mark_outdated(self, loop: OutermostLoaderLoop, *, may_follow_evaluation: bool = False) -> None:
+        """Takes a snapshot where a replay could not make the script's state again. If there is no time for one, a
+        crash before the next snapshot returns the run to its last checkpoint."""
         if not self._can_save_snapshot(loop) or self._runtime.finished:
             return
+        self._should_save_soon = False
         if (
             self._must_save_snapshot
-            or self._saver.time_budget.has_budget_left
+            or self._has_time_for_snapshot
             or (may_follow_evaluation and self._saver.has_unsaved_model_copy())
         ):
             self.restart.save_snapshot(loop)
@@ -334,7 +349,8 @@ class ScriptVariables(VariableHooks):
             start_s = time.monotonic()
             self.restart.save_snapshot(loop)
             self._epoch_start_budget.record_snapshot_cost(time.monotonic() - start_s, self._runtime.step_number)
-        self._should_save_soon = False
+        else:
+            self._saver.mark_snapshot_outdated()
 
     def _can_save_snapshot(self, loop: OutermostLoaderLoop) -> bool:
         return loop.is_real_training and self.restart.can_save_snapshot

@@ -39,6 +39,7 @@ from paceline.system.file_io import open_file
 REPLACED = "replaced"
 ADDED = "added"
 RESUMED = "resumed"
+SKIPPED_SNAPSHOT = b"\xc1"  # this byte is not valid msgpack
 _PEER_TIMEOUT_S = 60.0
 _POLL_INTERVAL_S = 0.005
 
@@ -51,7 +52,8 @@ class VariableSnapshotCalls(Protocol):
         """Why this process has to catch up: REPLACED, ADDED or RESUMED. "" if it does not."""
 
     def save_variables(self, loader: int, snapshot: bytes) -> None:
-        """Stores a snapshot that was taken just now, in a loop over ``loader``."""
+        """Stores a snapshot that was taken just now, in a loop over ``loader``. ``SKIPPED_SNAPSHOT`` keeps the stored
+        one, and marks it as outdated in the restart record."""
 
     def load_variables(self, rank: int) -> bytes:
         """Returns the latest snapshot of worker ``rank``; empty bytes if there is none."""
@@ -135,12 +137,16 @@ class VariableSnapshotStore:
         return self.restart_reason == ADDED or (self.restart_reason == RESUMED and self._rank > 0 and lacks_snapshot)
 
     def save_variables(self, loader: int, snapshot: bytes | memoryview) -> None:
+        if snapshot == SKIPPED_SNAPSHOT:
+            self._recorder.set_snapshot_outdated(True)
+            return
         header = self._make_header(loader, len(snapshot))
         epoch = epoch_from_epoch_id(header.epoch_id)
         if self._epoch_of_last_snapshot not in (None, epoch) and self._context.job.engine != "local":
             self._keep_snapshot_of_finished_epoch()
         self._epoch_of_last_snapshot = epoch
         self._write_snapshot(header, snapshot)
+        self._recorder.set_snapshot_outdated(False)
 
     def _keep_snapshot_of_finished_epoch(self) -> None:
         """Keeps the last snapshot of the finished epoch for workers that are added later. Only the highest rank does

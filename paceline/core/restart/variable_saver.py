@@ -15,7 +15,7 @@ from paceline.core.interpreter.loop_positions import loop_positions
 from paceline.core.restart.dated_names import DatedNames
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.restore_check import RestoreChecker
-from paceline.core.restart.stored_variables import VariableSnapshotCalls
+from paceline.core.restart.stored_variables import SKIPPED_SNAPSHOT, VariableSnapshotCalls
 from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
 from paceline.core.variables.model_copies import (
     ModelCopyTracker,
@@ -62,6 +62,7 @@ class VariableSaver:
         self.checker = RestoreChecker(self.variables, notify_user)
         self.log_files = logs
         self.time_budget = SnapshotTimeBudget()
+        self.is_snapshot_outdated = False  # see ``RestartRecord``
         self.training_start_s: float | None = None
         self.first_wrap = 0.0, 0
         self.dated_names: DatedNames | None = None
@@ -127,6 +128,11 @@ class VariableSaver:
             self._variable_calls.save_variables(max(loop.loader, 0), snapshot)
         self.time_budget.record_snapshot_cost(taken_s - start_s + time.monotonic() - sending_s, step)
 
+    def mark_snapshot_outdated(self) -> None:
+        if not self.is_snapshot_outdated:
+            self.is_snapshot_outdated = True
+            self._variable_calls.save_variables(0, SKIPPED_SNAPSHOT)
+
     def take_snapshot(self, loop: OutermostLoaderLoop) -> bytes:
         """Returns an encoded snapshot of the script's variables; empty bytes if their values cannot be read."""
         self.training_start_s = self.training_start_s or time.time()
@@ -163,6 +169,7 @@ class VariableSaver:
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one
             self.warn_of_error(error)
             return b""
+        self.is_snapshot_outdated = False
         self._unsaved_notices.name_too_large(saved.changes, self.kept_state.too_large_names)
         self._unsaved_notices.name_opaque(saved.changes)
         return snapshot

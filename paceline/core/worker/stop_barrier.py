@@ -40,6 +40,8 @@ class StopBarrier:
         if not self._pace.is_synchronous:
             timeout_s = _ASYNC_TIMEOUT_S + 2 * max(run_state.longest_step_ns) / 1e9
             self._deadline_s = min(self._deadline_s, time.monotonic() + timeout_s)
+            if self._components.restart_recorder.is_snapshot_outdated and time.monotonic() < self._deadline_s:
+                return False  # the checkpoint may get no new snapshot here, but the next batch or epoch takes one
         position = num_local_steps if self._pace.averages_parameters else 0
         sums = self.sums
         with self._context.lock:
