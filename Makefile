@@ -126,7 +126,7 @@ trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflo
 	@$(TRACKERS)/bin/python -m pytest -m trackers tests/unit/report/test_trackers.py $(ARGS)
 
 # The tests that depend most on the version of Python, of PyTorch or of a library.
-OF_VERSIONS = tests/unit/core/interpreter tests/unit/core/patches tests/unit/core/variables \
+OF_VERSIONS = tests/unit/core/interpreter tests/unit/core/patches tests/unit/core/variables tests/unit/core/kernels \
   tests/project/test_library_names.py tests/process/test_torch_contracts.py tests/process/test_installed_patches.py \
   tests/process/test_resume.py tests/process/test_kills.py tests/process/ddp/test_ddp_kills.py
 

@@ -17,6 +17,7 @@ END = "<!-- end of the patches -->\n"
 SWITCHES = {
     patch_list.ISOLATED_COPY: "`--check-first-step off`",
     patch_list.OBSERVED_FIRST_STEP: "`--check-first-step off`",
+    patch_list.MATRIX_PRODUCTS: "`--kernels standard`, without `--precision bf16`",
     patch_list.NO_RAY_DASHBOARD: "`RAY_USAGE_STATS_ENABLED=1`",
     patch_list.EMBEDDING_STEPS: "use `nn.Embedding`",
     patch_list.DEFERRED_LAYERS: "no `--layout`",

@@ -253,6 +253,7 @@ def _check_batches_per_step(job: JobView) -> None:
         ("assign", job.assign != "round_robin", "round_robin", "a step has the next batches of one order"),
         ("balance", job.balance, False, "faster workers take more of a step's batches anyway"),
         ("codec", job.codec != "none", "none", "what compression loses depends on the worker"),
+        ("precision", job.precision != "fp32", "fp32", "only some machines compute in bfloat16"),
         ("layout", job.stages > 1, "none", "the stages draw random numbers of their own"),
         ("apart", job.apart, None, "a party steps after every batch"),
         ("party", job.party, None, "a party steps after every batch"),

@@ -154,6 +154,8 @@ def test_dump_writes_plain_toml_and_omits_none() -> None:
         "save_variables = 256",
         "open = false",
         "trust_network = false",
+        'kernels = "fastest"',
+        'precision = "fp32"',
     ]
 
 

@@ -32,6 +32,7 @@ from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.starters.ssh import ssh_hosts
 from paceline.system import host_limits, linux_features, segment
+from paceline.system.host_identity import processor_name
 from paceline.system.host_load import has_nvidia_driver, load_average
 from paceline.system.linux_features import LinuxFeature
 from paceline.system.operating_system import COMPILER_FIX
@@ -78,6 +79,7 @@ def run_host_checks(
         "versions": _check_versions,
         "system": lambda: (linux_features.describe_system(), ""),
         "optimizers": _check_compiled_optimizers,
+        "kernels": _check_matrix_kernels,
         "cores": _check_cpu_cores_and_load,
         "memory": _check_free_memory,
         "shared memory": _check_shared_memory,
@@ -125,6 +127,17 @@ def _check_compiled_optimizers() -> tuple[str, str]:
     if integers.native is not None and compiled.c_library is not None:
         return "compiled (Adam, SGD, sparse rows)", ""
     return "not compiled: Adam steps take up to 1.5 times as long, sparse rows several times as long", COMPILER_FIX
+
+
+def _check_matrix_kernels() -> tuple[str, str]:
+    from paceline.core.kernels.kernel_speeds import find_speeds
+
+    speeds = find_speeds()
+    float32 = (
+        f"oneDNN, {speeds.onednn:.1f}× faster than torch's default" if speeds.is_onednn_faster else "torch's default"
+    )
+    bf16 = f"{speeds.bf16_speedup:.1f}× faster than that" if speeds.is_bf16_faster else "no faster"
+    return f"matrix products on {processor_name()} use {float32}; --precision bf16 is {bf16}", ""
 
 
 def _check_cpu_cores_and_load() -> tuple[str, str]:

@@ -355,6 +355,11 @@ OBSERVED_FIRST_STEP = Patch(
     when=_IN_FIRST_STEP_CHECK,
     why="the forked copy reports its loss, computes in full precision, and loads its own batches",
 )
+MATRIX_PRODUCTS = Patch(
+    "torch.library:Library.impl",
+    when="in each worker whose model has a large linear layer on the CPU, if the processor has faster kernels",
+    why="the model's matrix products (aten::mm and aten::addmm) use oneDNN, or bfloat16 with --precision bf16",
+)
 
 # --- pipelines ---
 

@@ -18,6 +18,7 @@ from paceline.system.spawn import PACKAGE_DIRECTORY
 
 _PACKAGE_DIRECTORY = f"{PACKAGE_DIRECTORY}{os.sep}"
 _EXAMPLES_DIRECTORY = f"{_PACKAGE_DIRECTORY}examples{os.sep}"
+_KERNEL_FILE = os.path.join(PACKAGE_DIRECTORY, "core", "kernels", "product_override.py")
 _STDLIB_DIRECTORY = f"{Path(os.__file__).parent}{os.sep}"
 
 T = TypeVar("T")
@@ -31,6 +32,8 @@ def format_user_traceback(error: BaseException) -> str:
     if len(trace.stack) > 1 and trace.stack[0].filename == "<string>" and is_paceline_file(trace.stack[1].filename):
         del trace.stack[0]  # the ``python -c`` that starts a worker on another host
     trace.stack[:] = [frame for frame in trace.stack if frame.filename != patch.__file__]
+    if trace.stack and trace.stack[-1].filename == _KERNEL_FILE:
+        del trace.stack[-2:]  # the replaced kernel of a matrix product, and torch's wrapper around it
     files = [frame.filename for frame in trace.stack]
     user_indices = [index for index, file in enumerate(files) if is_user_file(file)]
     start = max((index for index, frame in enumerate(trace.stack) if frame.name == "run_as_main"), default=0)

@@ -25,6 +25,7 @@ from torch.utils.data import dataloader
 
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.seeds import seed_all
+from paceline.core.kernels import product_override
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import is_active_rows_weight
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
@@ -342,6 +343,7 @@ def _disable_amp_and_compile(before_backward: Any) -> None:
 
     patch_list.OBSERVED_FIRST_STEP.wrap("backward", observed_backward)
     patch_list.OBSERVED_FIRST_STEP.replace("__init__", init_disabled)
+    product_override.current.uses_bf16 = False
     patch_list.OBSERVED_FIRST_STEP.replace("__next__", _fetch_batch_in_this_process)
     if "torch._dynamo" in sys.modules:
         torch.compiler.set_stance("force_eager")

@@ -10,6 +10,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from paceline.core.kernels import product_override
 from paceline.core.process.run_in_fork import ForkFailedError, IsolatedRunner, call_in_fork
 from paceline.errors import ConfigError, format_warning
 from paceline.extensions.layouts.equivalence_check import (
@@ -62,9 +63,8 @@ def choose_verified_layers(
     try:
         reference = run_isolated(partial(observe, None, use_float64))
     except ForkFailedError:  # some layers may not support float64
-        is_low_precision = torch.is_autocast_enabled("cpu") or any(
-            parameter.itemsize < 4 for parameter in model.parameters()
-        )
+        is_mixed = torch.is_autocast_enabled("cpu") or product_override.current.uses_bf16
+        is_low_precision = is_mixed or any(parameter.itemsize < 4 for parameter in model.parameters())
         use_float64 = False
         tolerance = 0.1 if is_low_precision else 1e-3
         reference = run_isolated(partial(observe, None, use_float64))
