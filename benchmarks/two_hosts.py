@@ -30,10 +30,13 @@ from benchmarks.harness.teams import ROOT
 from benchmarks.harness.trial_runner import TrialError, missing_requirement, prepare_environment, run_trial
 from benchmarks.harness.trials import Cluster, Method, Outcome, ResultFile, Trial
 from benchmarks.workloads.recipes import RECIPES, count_parameters
+from paceline.system.host_identity import describe_processor
 
 MODEL = "minilm-passages"
 STEPS_BY_LENGTH = {"short": 120, "long": 560}  # of one host: about three and fifteen minutes on a Xeon of 2 GHz
 SCRIPTS = ("wrap", "trainer")
+DDP = "ddp"  # the plain script with DistributedDataParallel over gloo
+PRECISIONS = ("fp32", "bf16")
 _TIMEOUT_S = 3600.0
 
 
@@ -42,6 +45,8 @@ class Result(NamedTuple):
 
     same_samples_speedup: float
     same_loss_speedup: float
+    kernel_speedup: float  # of paceline on one host
+    second_host_speedup: float  # the rest of ``same_loss_speedup``
     seconds: float
     loss: float
     seconds_alone: float
@@ -59,26 +64,35 @@ class Comparison:
     lr: float
     is_verbose: bool
 
-    def compare(self, num_steps: int, script: str, bits_per_s: float, seed: int) -> Result:
-        alone = self._time_one_host(num_steps, seed)[script]
-        method = Method("paceline", (("auto", "1"),), uses_trainer=script == "trainer")
+    def compare(self, num_steps: int, script: str, precision: str, bits_per_s: float, seed: int) -> Result:
+        options = (("precision", precision),)
+        alone = self._time_one_host(Method("alone"), num_steps, seed)["wrap" if script == DDP else script]
+        if script == DDP:
+            method = Method(DDP)
+            one_worker = alone
+        else:
+            method = Method("paceline", (("auto", "1"), *options), uses_trainer=script == "trainer")
+            one_worker = self._time_one_host(Method("paceline", (("workers", "1"), *options)), num_steps, seed)[script]
         cluster = Cluster((1, 1), bits_per_s=bits_per_s, cores=self.cores)
         both = self._run(replace(alone.trial, method=method, cluster=cluster, num_steps=num_steps // 2))
         if not both.losses:
             raise TrialError("the training on two hosts has diverged")
         step_s = (alone.times_s[-1] - alone.times_s[0]) / num_steps
         same_loss_s = alone.total_s - step_s * (num_steps - self._steps_alone(both.loss, alone))
-        speedups = alone.total_s / both.total_s, same_loss_s / both.total_s
+        kernel_speedup = alone.total_s / one_worker.total_s
+        speedup = same_loss_s / both.total_s
+        speedups = alone.total_s / both.total_s, speedup, kernel_speedup, speedup / kernel_speedup
         phases_s = both.times_s[0], both.total_s - both.times_s[-1]
         return Result(*speedups, both.total_s, both.loss, alone.total_s, alone.loss, *phases_s)
 
-    def _time_one_host(self, num_steps: int, seed: int) -> dict[str, Outcome]:
+    def _time_one_host(self, method: Method, num_steps: int, seed: int) -> dict[str, Outcome]:
         """Runs both scripts at the same time, each on its core, since two hosts also keep both cores busy."""
         plain = self._untimed_trial(num_steps, seed)
-        methods = [Method("alone", uses_trainer=script == "trainer") for script in SCRIPTS]
         trials = [
-            replace(plain, method=method, cluster=Cluster((1,), cores=(core,)))
-            for method, core in zip(methods, self.cores, strict=True)
+            replace(
+                plain, method=replace(method, uses_trainer=script == "trainer"), cluster=Cluster((1,), cores=(core,))
+            )
+            for script, core in zip(SCRIPTS, self.cores, strict=True)
         ]
         if not all(trial in self.results.outcomes for trial in trials):
             with ProcessPoolExecutor(len(trials), multiprocessing.get_context("fork")) as pool:
@@ -135,14 +149,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     rows: dict[str, list[Result]] = {}
     try:
-        for length, seed, rate, script in product(options.lengths, seeds, options.rates, options.scripts):
-            result = comparison.compare(STEPS_BY_LENGTH[length], script, rate, seed)
-            rows.setdefault(f"{length}, {script}, {rate / 1e6:g} Mbit/s", []).append(result)
+        for length, seed, precision, rate, script in product(
+            options.lengths, seeds, options.precisions, options.rates, options.scripts
+        ):
+            if script != DDP or precision == "fp32":
+                result = comparison.compare(STEPS_BY_LENGTH[length], script, precision, rate, seed)
+                rows.setdefault(f"{length}, {script}, {precision}, {rate / 1e6:g} Mbit/s", []).append(result)
     except (TrialError, ArithmeticError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
     finally:
-        print(f"\n{format_table(rows)}")
+        print(f"\nOn {describe_processor()}:\n\n{format_table(rows)}")
     return 0
 
 
@@ -150,7 +167,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     add = parser.add_argument
     add("--lengths", type=names(STEPS_BY_LENGTH), default=list(STEPS_BY_LENGTH), help="of short,long")
-    add("--scripts", type=names(SCRIPTS), default=list(SCRIPTS), help=f"of {','.join(SCRIPTS)}")
+    add("--scripts", type=names([*SCRIPTS, DDP]), default=[*SCRIPTS, DDP], help=f"of {','.join(SCRIPTS)},{DDP}")
+    add("--precisions", type=names(PRECISIONS), default=list(PRECISIONS), help=f"of {','.join(PRECISIONS)}")
     add("--rates", type=rates, default="100mbit,1gbit", help="of the links (default %(default)s)")
     add("--seeds", type=positive(int), default=3, help="runs of each row (default 3)")
     add("--lr", type=positive(float), default=RECIPES[MODEL].first_lr, help="of all runs (default %(default)s)")
@@ -161,11 +179,11 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def format_table(rows: dict[str, list[Result]]) -> str:
-    titles = ["", "faster, same samples", "faster, same loss", "seconds", "loss", "seconds alone", "loss alone"]
-    titles += ["start", "end"]
+    titles = ["", "faster, same samples", "faster, same loss", "by the kernels", "by the second host"]
+    titles += ["seconds", "loss", "seconds alone", "loss alone", "start", "end"]
     lines = [titles, ["---"] * len(titles)]
     for row, results in rows.items():
-        columns = zip(zip(*results, strict=True), (2, 2, 0, 3, 0, 3, 0, 0), strict=True)
+        columns = zip(zip(*results, strict=True), (2, 2, 2, 2, 0, 3, 0, 3, 0, 0), strict=True)
         lines.append([row, *(format_range(values, digits) for values, digits in columns)])
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 

@@ -130,7 +130,7 @@ class PacelineHosts:
         script = Path(ROOT, *self.trial.method.module.split(".")).with_suffix(".py")
         kind = "trainer" if self.trial.method.uses_trainer else "wrap"
         options = {f"PACELINE_{name.upper()}": value for name, value in self.trial.method.options}
-        where = () if self.trial.method.is_open else ("--hosts", self.names)
+        where = () if self.trial.method.is_open or len(self.machines.hosts) == 1 else ("--hosts", self.names)
         return self.start("run", *where, "--script-kind", kind, str(script), str(self.directory), **options)
 
     def join_others(self) -> dict[float, subprocess.Popen[bytes]]:

@@ -86,16 +86,20 @@ def test_two_hosts_are_compared_with_steps_that_one_host_needs_for_their_loss(tm
     """In ``outcome_by_formula``, two hosts need as many steps as one for a loss, so they gain no time."""
     results = ResultFile(tmp_path / "results")
     plain = Trial(two_hosts.MODEL, Method("alone"), Cluster((1,)), 400, 16, 0.1, 0)
-    both = Method("paceline", (("auto", "1"),)), Cluster((1, 1), bits_per_s=1e8, cores=(0, 1))
+    both = Method("paceline", (("auto", "1"), ("precision", "fp32"))), Cluster((1, 1), bits_per_s=1e8, cores=(0, 1))
+    one_worker = Method("paceline", (("workers", "1"), ("precision", "fp32")))
     for trial in (
         replace(plain, num_steps=200),
-        replace(plain, cluster=Cluster((1,), cores=(0,))),
-        replace(plain, method=Method("alone", uses_trainer=True), cluster=Cluster((1,), cores=(1,))),
+        *(
+            replace(plain, method=replace(method, uses_trainer=core == 1), cluster=Cluster((1,), cores=(core,)))
+            for method in (plain.method, one_worker)
+            for core in (0, 1)
+        ),
         replace(plain, method=both[0], cluster=both[1], num_steps=200),
     ):
         results.append(outcome_by_formula(trial))
-    result = two_hosts.Comparison(results, (0, 1), 0.1, is_verbose=False).compare(400, "wrap", 1e8, seed=0)
-    assert (result.same_samples_speedup, result.same_loss_speedup) == pytest.approx((915 / 515, 1))
+    result = two_hosts.Comparison(results, (0, 1), 0.1, is_verbose=False).compare(400, "wrap", "fp32", 1e8, seed=0)
+    assert result[:4] == pytest.approx((915 / 515, 1, 1, 1))
 
 
 def test_result_file_keeps_latest_outcome_of_trial(tmp_path: Path) -> None:
