@@ -87,12 +87,14 @@ def test_read_after_break_gets_shared_model(pace: str, expected: float, read: st
 @here_and_remote
 @pytest.mark.parametrize("pace", ["async", "bounded:4", "async:2"])
 def test_save_after_epoch_has_no_update_of_next_epoch(pace: str, elsewhere: bool) -> None:
+    after_first_loop = threading.Barrier(2)  # else a worker may copy the weights only after the other's next step
     has_begun_next_epoch = threading.Event()
 
     def body(run: Any) -> list[float]:
         model, loader, step = wrap(run, 8)
         for _ in loader:
             step()
+        after_first_loop.wait(30)
         saved = []
         if run.is_main:
             assert has_begun_next_epoch.wait(30)
