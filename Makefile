@@ -10,20 +10,19 @@ SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
 
-PYTHON ?= python3
+# .python-version names the newest Python for which Ray has a build. All but the tests of Ray also run with a later one.
+PYTHON ?= $(shell python$$(cat .python-version) -c 'import sys; print(sys.executable)' 2>/dev/null || echo python3)
 ARGS ?=
 BIN := .venv/bin
 TRAINS := .venv/.trains
 READY := .venv/.ready
 LIBRARIES := .venv/.libraries
 NEWEST := .cache/newest
-NEWEST_PYTHON_VERSION := 3.14
+NEWEST_PYTHON_VERSION := 3.15
 NEWEST_READY := $(NEWEST)/.ready
+OLDEST := .cache/versions/oldest/fresh
 S3_SERVER := .cache/seaweedfs
 KUBERNETES := .cache/kubernetes
-
-APT_INSTALL = { apt-get update -qq || true; } >/dev/null; \
-	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 # Says every ten seconds how much is there, since pip is silent while it unpacks packages; `du` fails if pip removes a
 # file meanwhile. Python compiles a module when it is first imported: compiling all of them here would take twice as long
@@ -54,7 +53,7 @@ export PIP_ROOT_USER_ACTION := ignore
 # Images of containers forbid Python to keep what it has compiled. Here every process of a run would compile all of paceline.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test ci hosts acceptance long trackers newest versions release check lint types format simulate groups defaults \
+.PHONY: help setup demo test ci hosts acceptance long trackers newest oldest versions release check lint types format simulate groups defaults \
   portable programs combinations elsewhere gpu docs soak fuzz bench clean
 
 help: ## list the targets
@@ -103,7 +102,7 @@ SWIFT := .cache/swift
 
 # Not in .venv, where Transformers and PEFT would import bitsandbytes and torchao in every test. fastai and torchtune
 # come without their dependencies for images, text and downloads. Ultralytics and ms-swift get environments of their own:
-# PyPI's torchvision cannot be imported beside a CPU build of torch, and ms-swift needs an older Transformers.
+# PyPI's torchvision cannot be imported beside a CPU build of torch, and ms-swift needs an older Transformers and TorchScript.
 # "no:huggingface_hub" turns off a plugin of the newer huggingface_hub in .venv, which the older one lacks.
 programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
 	@$(call MAKE_OVERLAY,$(PROGRAMS))
@@ -112,11 +111,11 @@ programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, 
 	@$(PROGRAMS)/bin/python -m pytest --numprocesses $(CORES) --dist worksteal -m "" tests/process/ddp/test_programs.py \
 	  tests/process/test_recipes.py $(ARGS)
 	@$(call MAKE_OVERLAY,$(ULTRALYTICS))
-	@$(ULTRALYTICS)/bin/python -m pip install -qq --no-compile --no-deps ultralytics==8.4.190 ultralytics-thop \
-	  'torchvision==0.28.*' opencv-python-headless polars==2.2.0 polars-runtime-32==2.2.0
+	@$(ULTRALYTICS)/bin/python -m pip install -qq --no-compile --no-deps ultralytics==8.4.277 ultralytics-thop \
+	  'torchvision==0.29.*' opencv-python-headless polars==2.2.0 polars-runtime-32==2.2.0
 	@$(ULTRALYTICS)/bin/python -m pytest -m "" tests/process/ddp/test_programs.py -k ultralytics
 	@$(call MAKE_OVERLAY,$(SWIFT))
-	@$(SWIFT)/bin/python -m pip install -qq --no-compile $$(grep '^torch==' constraints.txt) ms-swift==4.6.0
+	@$(SWIFT)/bin/python -m pip install -qq --no-compile 'torch<2.16' ms-swift==4.6.0
 	@$(SWIFT)/bin/python -m pytest -p no:huggingface_hub -m "" tests/process/ddp/test_programs.py -k swift
 
 # Not in .venv, where other libraries would find the trackers and log to them in later tests.
@@ -129,9 +128,16 @@ trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflo
 OF_VERSIONS = tests/unit/core/interpreter tests/unit/core/patches tests/unit/core/variables tests/unit/core/kernels \
   tests/project/test_library_names.py tests/process/test_torch_contracts.py tests/process/test_installed_patches.py \
   tests/process/test_resume.py tests/process/test_kills.py tests/process/ddp/test_ddp_kills.py
+OF_OLDEST = tests/unit/core/interpreter tests/unit/core/patches tests/process/test_torch_contracts.py tests/jobs/test_parties.py \
+  tests/unit/extensions/columns/test_private_set_intersection.py tests/unit/extensions/columns/test_bad_parties.py
 
 newest: $(NEWEST_READY) ## the tests of the interpreter, the patches and restarts, with the newest Python, PyTorch and libraries
 	@$(NEWEST_PYTEST) -m "not long or (ci and not rotating)" $(or $(ARGS),$(OF_VERSIONS))
+
+# Only this Python has a build of openmined-psi.
+oldest: $(READY) ## the tests of the interpreter, the patches and private set intersection, with the oldest Python and PyTorch
+	@$(BIN)/python -c 'from tests.versions import OLDEST; OLDEST.python()' >/dev/null
+	@$(OLDEST)/bin/python -m pytest $(PYTEST_OPTIONS) -W default --disable-warnings -m "ci or not long" $(or $(ARGS),$(OF_OLDEST))
 
 versions: $(READY) ## tests/unit, tests/jobs and a demo with the oldest and the newest Python and PyTorch (needs conda)
 	@$(BIN)/python -m tests.versions $(ARGS)
@@ -206,30 +212,21 @@ clean: ## remove .venv, caches and builds; runs/ stays
 	rm -rf .venv dist build site .cache paceline/*/*/libcompiled.so .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# Debian's python3 comes without ensurepip, and `venv` fails without it: the package python3-venv brings it.
-CAN_MAKE_VENV = $(PYTHON) -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
-
 $(TRAINS): pyproject.toml constraints.txt hatch_build.py $(wildcard paceline/*.h paceline/*/*/*.[ch])
-	@if ! $(CAN_MAKE_VENV) && [ "$(PYTHON)" = python3 ] && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	  echo "installing Debian's python3-venv"; \
-	  $(APT_INSTALL) python3 python3-venv >/dev/null || true; \
-	fi
-	@if ! $(CAN_MAKE_VENV); then \
+	@if ! $(PYTHON) -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 13))' 2>/dev/null; then \
 	  echo "error: '$(PYTHON)' cannot make a virtual environment ($$($(PYTHON) --version 2>/dev/null || echo 'it does not start'))" >&2; \
-	  echo "why:   CPython 3.11 or newer with the modules venv and ensurepip is needed" >&2; \
-	  echo "fix:   sudo apt-get install python3-venv      or, for another Python: make setup PYTHON=python3.12" >&2; \
+	  echo "why:   CPython 3.13 or newer with the modules venv and ensurepip is needed" >&2; \
+	  echo "fix:   install one (on Debian, with python3-venv), and name it: make setup PYTHON=python3.14" >&2; \
 	  exit 1; \
 	fi
 	@echo "installing PyTorch and what else training needs into .venv: once, for 1 to 10 minutes"
-	@$(BIN)/python -c '' 2>/dev/null || $(PYTHON) -m venv --clear .venv
+	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 13))' 2>/dev/null || $(PYTHON) -m venv --clear .venv
 	@$(INSTALL) -e . scikit-learn # the data of `paceline demo digits`
 	@touch $@
 
 $(READY): $(TRAINS)
 	@echo "installing the tools for tests, types and lint into .venv: once, for a minute"
 	@$(INSTALL) -e '.[dev,examples]'
-	@$(INSTALL) -qq -e '.[psi]' 2>/dev/null \
-	  || echo "openmined-psi has no build for this machine: its tests skip"
 	@touch $@
 
 $(LIBRARIES): $(READY)

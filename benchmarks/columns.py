@@ -33,7 +33,7 @@ from benchmarks.workloads.rivals import Way
 from benchmarks.workloads.tables import PARTIES, SIZES
 
 _NVFLARE = Path(tempfile.gettempdir()) / "paceline-nvflare-2.9.0"
-_PACKAGES = ("torch==2.13.0", "nvflare==2.9.0")
+_PACKAGES = ("torch==2.16.0", "nvflare==2.9.0")
 _LOOPBACK = "127.0.0.1"
 
 

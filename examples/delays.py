@@ -40,7 +40,7 @@ def read(name: str) -> Any:
 
 
 def hours(times: Array) -> NDArray[np.int64]:
-    return (times - np.datetime64("2013-01-01")).astype("timedelta64[h]").astype(np.int64)
+    return np.asarray((times - np.datetime64("2013-01-01")).astype("timedelta64[h]"), np.int64)
 
 
 def punctuality(flights: Any, chosen: Array) -> Array:

@@ -35,7 +35,7 @@ class Block(nn.Module):
         y = self.before(x)
         x = x + self.attention(y, y, y, attn_mask=mask, need_weights=False)[0]
         added: Tensor = self.network(self.after(x))
-        return x + added
+        return torch.add(x, added)
 
 
 parser = argparse.ArgumentParser()

@@ -9,13 +9,11 @@ import math
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar, get_args
+from typing import Annotated, Literal, get_args
 
 import msgspec
 
 from paceline.errors import WARNING_PREFIX
-
-T = TypeVar("T")
 
 
 class Process(msgspec.Struct, frozen=True):
@@ -304,7 +302,7 @@ LoggedEvent = Wrapped | Epoch | AutomaticCheckpoint | Notice  # the lines of eve
 Record = LoggedEvent | Started | Metric | Output | LongWait | WorkerStatuses | Summary
 
 
-def read_records(path: Path, record_type: type[T], *, max_bytes: float = math.inf) -> Iterator[T]:
+def read_records[T](path: Path, record_type: type[T], *, max_bytes: float = math.inf) -> Iterator[T]:
     """Yields the records of type ``record_type`` in a file, if the file exists. Skips damaged lines, and an incomplete
     last line that the launcher may still be writing."""
     decode = msgspec.json.Decoder(record_type).decode

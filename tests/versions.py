@@ -33,6 +33,7 @@ class Environment:
     packages: tuple[str, ...]
     constraints: dict[str, str] = field(default_factory=dict)
     process_tests: str = field(default="tests/process/test_torch_contracts.py", repr=False)
+    extras: str = field(default="test", repr=False)
 
     def python(self, package: Path = ROOT) -> Path:
         """Installs ``package`` (this folder or a wheel) in a new environment, and returns the environment's Python.
@@ -64,7 +65,7 @@ class Environment:
             file.write("\n".join(f"{name}=={version}" for name, version in self.constraints.items()))
             file.flush()
             install = ["install", "--quiet", "--no-compile", "--root-user-action=ignore", "-c", file.name]
-            subprocess.run([python, "-m", "pip", *install, f"{package}[test]"], check=True)
+            subprocess.run([python, "-m", "pip", *install, f"{package}[{self.extras}]"], check=True)
         return python
 
 
@@ -75,14 +76,16 @@ def minimum_versions(*requirements: str) -> dict[str, str]:
 
 _LOWEST = minimum_versions(*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["columns"])
 _OLDEST_PYTHON = PROJECT["requires-python"].removeprefix(">=")
+OLDEST = Environment(
+    "oldest",
+    (f"python={_OLDEST_PYTHON}", f"pytorch={_LOWEST['torch']}=cpu*", f"numpy={_LOWEST['numpy']}"),
+    {name: version for name, version in _LOWEST.items() if name != "torch"},
+    extras="test,psi",
+)
 ENVIRONMENTS = (
-    Environment(
-        "oldest",
-        (f"python={_OLDEST_PYTHON}", f"pytorch={_LOWEST['torch']}=cpu*", f"numpy={_LOWEST['numpy']}"),
-        {name: version for name, version in _LOWEST.items() if name != "torch"},
-    ),
-    Environment("newest-pytorch", ("python=3.13",), process_tests="tests/process"),
-    Environment("newest-python", ("python=3.14", "pytorch=*=cpu*")),
+    OLDEST,
+    Environment("newest", ("python=3.15",), process_tests="tests/process"),
+    Environment("conda", ("python=3.14", "pytorch=*=cpu*")),
 )
 
 

@@ -20,7 +20,7 @@ jobs:
           fetch-depth: 0 # some tests resume the runs of earlier releases, which they take from the history
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install PyTorch's CPU build
         run: |
           python -m venv .venv
@@ -40,7 +40,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python -m pip install -c constraints.txt ".[test]"
       - run: paceline doctor
       - run: paceline demo

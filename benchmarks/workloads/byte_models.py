@@ -43,7 +43,7 @@ class AttentionBlock(nn.Module):
         query, key, value = self.qkv(_normalize(hidden)).unflatten(2, (3, 2, -1)).permute(2, 0, 3, 1, 4)
         attended = F.scaled_dot_product_attention(query, key, value, is_causal=True)
         hidden = hidden + self.out(attended.transpose(1, 2).flatten(2))
-        return hidden.add(self.mlp(_normalize(hidden)))
+        return torch.add(hidden, self.mlp(_normalize(hidden)))
 
 
 class ConvolutionBlock(nn.Module):

@@ -49,7 +49,7 @@ class Site:
 
     def forward(self) -> Tensor:
         self._activations = self._net(next(self._rows))
-        return self._activations.detach()
+        return torch.detach(self._activations)
 
     def backward(self, gradient: Tensor) -> None:
         self._optimizer.zero_grad()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -39,7 +39,7 @@ class Replica(NamedTuple):
     count_run_steps: Callable[[], int] = int
 
 
-_Prepared: TypeAlias = Iterator[Replica]
+type _Prepared = Iterator[Replica]
 
 
 @contextmanager

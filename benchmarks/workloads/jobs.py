@@ -183,8 +183,8 @@ class _Block(nn.Module):
         q, k, v = qkv.permute(2, 0, 3, 1, 4)
         seen = F.scaled_dot_product_attention(q, k, v, is_causal=True)
         x = x + self.out(seen.transpose(1, 2).reshape(x.shape))
-        x = x + self.mlp(self.before_mlp(x))
-        return x
+        added: Tensor = self.mlp(self.before_mlp(x))
+        return torch.add(x, added)
 
 
 class Gpt(nn.Module):

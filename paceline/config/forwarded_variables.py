@@ -6,11 +6,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeAlias
 
 from paceline.errors import UsageError, format_names
 
-EncodedVariables: TypeAlias = dict[str, bytes]  # for another machine; a value need not be UTF-8
+type EncodedVariables = dict[str, bytes]  # for another machine; a value need not be UTF-8
 
 # Names such as EOS_TOKEN or CACHE_KEY do not match: a resume needs their stored values.
 _CREDENTIAL_NAME = re.compile(

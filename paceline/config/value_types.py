@@ -8,7 +8,7 @@ import re
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from paceline.config.values import MAX_SERVERS, parse_duration_s, parse_list, parse_size_bytes
 from paceline.errors import UsageError
@@ -20,10 +20,10 @@ LR_SCALING_RULES = ("auto", "sqrt", "linear")
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
-JobView: TypeAlias = Any  # a ``Job``, in the modules that job.py imports and that so cannot import it
+type JobView = Any  # a ``Job``, in the modules that job.py imports and that so cannot import it
 # Takes an option's flag without the first dashes, its value, and the ``Job``, whose earlier fields are already checked.
 # Raises UsageError.
-_Check: TypeAlias = Callable[[str, Any, JobView], object]
+type _Check = Callable[[str, Any, JobView], object]
 
 
 @dataclass(frozen=True)

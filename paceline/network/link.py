@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -108,7 +108,7 @@ class LinkClosed:
 
 LinkEvent = PeerConnected | PeerMessage | Disconnected | Reconnected | LinkClosed
 # Type of a callback: (link, message, payload size in bytes) -> buffer to receive the payload, or None to refuse it.
-GetPayloadBuffer: TypeAlias = Callable[["Link", Any, int], memoryview | None]
+type GetPayloadBuffer = Callable[[Link, Any, int], memoryview | None]
 
 
 @dataclass(frozen=True, kw_only=True)

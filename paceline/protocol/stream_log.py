@@ -6,7 +6,7 @@ log of its own. Checkpoints store the entries as lists, so their tags and the or
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 
@@ -75,4 +75,4 @@ class RunResumed(_Entry, frozen=True, tag=6):
     """Log entry: the run was resumed. All earlier entries come from a checkpoint."""
 
 
-StreamLogEntry: TypeAlias = RunResumed | StreamOpened | ReadersStarted | ShardClaimed | ShardOpened | ShardEnded
+StreamLogEntry = RunResumed | StreamOpened | ReadersStarted | ShardClaimed | ShardOpened | ShardEnded

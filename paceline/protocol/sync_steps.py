@@ -42,9 +42,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
-IntColumn: TypeAlias = "Sequence[int] | memoryview[int]"
+type IntColumn = Sequence[int] | memoryview[int]
 
 # Values of ``RunState.worker_state``: the worker runs, has ended, or has died and will be replaced.
 ALIVE = 0

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.errors import raise_in_tests
 
-StateT = TypeVar("StateT", bound=Enum)
 
-
-def next_state(state: StateT, event: object, row: Mapping[Enum, Any]) -> StateT:
+def next_state[StateT: Enum](state: StateT, event: object, row: Mapping[Enum, Any]) -> StateT:
     """An event that ``row`` does not allow keeps the state, since a user's script may do what no test does."""
     if state not in row and type(state) in map(type, row):
         raise_in_tests(f"unlisted transition: {event} in {state}")

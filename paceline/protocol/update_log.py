@@ -19,13 +19,12 @@ from __future__ import annotations
 
 from collections.abc import MutableSequence, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.server_group import encode_server_group, server_group_size
 
 # 64-bit integers in shared memory, or a list in a test.
-SharedInts: TypeAlias = "MutableSequence[int] | memoryview[int]"
+type SharedInts = MutableSequence[int] | memoryview[int]
 
 STEP = 1
 COPY = 2

@@ -133,7 +133,7 @@ def moving_average_loss(series: BinnedMetricSeries, progress: FloatColumn, windo
     count, total = (np.append(0.0, np.cumsum(column)) for column in (series.loss_count, series.loss_sum))
     losses = count[1:] - count[first]
     mean = (total[1:] - total[first]) / np.maximum(losses, 1.0)
-    return np.where((losses > 0) & (progress >= window), mean, np.nan)
+    return np.asarray(np.where((losses > 0) & (progress >= window), mean, np.nan), np.float64)
 
 
 def format_recommendation(comparison: RunComparison) -> str:

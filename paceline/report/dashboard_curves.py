@@ -11,14 +11,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
 
 from paceline.report.metric_series import FloatColumn
-
-T = TypeVar("T")
 
 MAX_POINTS = 512  # the most points of one curve; about the width of a chart in pixels
 PREVIEW_MIN_BYTES = 8_000_000  # for a file of this size or more, the page first shows a sample of the lines
@@ -27,7 +25,7 @@ _PREVIEW_BLOCK_BYTES = 4096
 _OVERLAP_BYTES = 512
 
 
-class LineFollower(Generic[T]):
+class LineFollower[T]:
     """Reads the records that were appended to a JSON Lines file. Skips damaged lines; a missing file is empty."""
 
     def __init__(self, path: Path, record_type: Any) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from array import array
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from paceline.events import Metric, read_records
 
 MAX_BINS = 3000  # twice the plot's width in pixels
-FloatColumn: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
+type FloatColumn = np.ndarray[Any, np.dtype[np.float64]]
 
 
 class BinnedMetricSeries(NamedTuple):

@@ -13,7 +13,7 @@ import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -23,7 +23,6 @@ from paceline.events import Metric, RunInfo, Summary, Wrapped, read_records
 from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directories, is_locked
 
 MAX_TAIL_BYTES = 64 * 1024
-T = TypeVar("T")
 
 UNFINISHED_STATUSES = ("starting", "running")
 
@@ -168,14 +167,14 @@ def _sorted_run_directories(directory: Path) -> list[Path]:
     return sorted((path.parent for path in directory.glob("*/run.json")), key=start_time_key)
 
 
-def _read_json_or_none(path: Path, record_type: type[T]) -> T | None:
+def _read_json_or_none[T](path: Path, record_type: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=record_type)
     except (OSError, UnicodeDecodeError, msgspec.DecodeError):
         return None
 
 
-def _read_last_records(path: Path, record_type: type[T], max_records: int) -> list[T]:
+def _read_last_records[T](path: Path, record_type: type[T], max_records: int) -> list[T]:
     """Returns the last ``max_records`` complete JSON lines among the file's last 64 KB."""
     try:
         with path.open("rb") as file:

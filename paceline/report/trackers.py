@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from paceline.config import Job
 from paceline.config.config_file import JOB_KEYS
@@ -31,7 +31,7 @@ _MAX_BUFFERED_STEPS = 100_000
 _MLFLOW_MAX_BATCH_METRICS = 1000
 _MLFLOW_MAX_NAME_CHARS = 250
 
-MetricQueue: TypeAlias = deque[tuple[int, dict[str, float]]]  # queue of (step number, metric name -> value) to be sent
+type MetricQueue = deque[tuple[int, dict[str, float]]]  # queue of (step number, metric name -> value) to be sent
 
 
 class TrackerSession(NamedTuple):

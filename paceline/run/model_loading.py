@@ -6,7 +6,6 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from torch import nn, optim
 
@@ -16,14 +15,13 @@ from paceline.extensions.embeddings.warm_start import load_saved_model
 from paceline.store_address import check_store_address, is_address, parse_run_dir
 from paceline.system.file_locks import lock_file
 
-_Model = TypeVar("_Model", bound=nn.Module)
 # Subdirectory for downloaded runs, so that a resume does not mistake them for local runs.
 _FETCHED_DIRECTORY = "fetched"
 
 
-def load_model(
-    model: _Model, path: str | os.PathLike[str], optimizer: optim.Optimizer | Sequence[optim.Optimizer] | None = None
-) -> _Model:
+def load_model[Model: nn.Module](
+    model: Model, path: str | os.PathLike[str], optimizer: optim.Optimizer | Sequence[optim.Optimizer] | None = None
+) -> Model:
     """Loads a run's newest checkpoint, one checkpoint, or an export into ``model``, to train it further. Returns
     ``model``.
 

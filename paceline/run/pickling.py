@@ -61,8 +61,7 @@ def patch_optimizer_getstate(optimizer: optim.Optimizer) -> None:
 
 def hide_patches_from_pickle(item: object) -> None:
     """Patches ``item.__getstate__`` to leave out the methods that wrapping has replaced."""
-    # ``object.__getstate__`` exists only from Python 3.11 on.
-    original_getstate = getattr(item, "__getstate__", lambda: vars(item))
+    original_getstate = item.__getstate__
 
     def getstate() -> Any:
         attributes = original_getstate()

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -15,9 +15,9 @@ import torch
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.errors import UsageError
 
-FlatArray: TypeAlias = "npt.NDArray[np.int64] | npt.NDArray[np.float64]"
+type FlatArray = npt.NDArray[np.int64] | npt.NDArray[np.float64]
 # An all-reduce function: takes this worker's numbers and a description of the call, and returns the sums.
-AllReduceFn: TypeAlias = Callable[[ReduceValues, str], ReduceValues]
+type AllReduceFn = Callable[[ReduceValues, str], ReduceValues]
 
 
 @dataclass(frozen=True)

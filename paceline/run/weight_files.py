@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from safetensors import SafetensorError
@@ -23,8 +23,6 @@ from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
 from paceline.network.tensor_bytes import to_safetensors_entry
-
-T = TypeVar("T")
 
 
 def load_initial_weights(path: Path, model: nn.Module, model_index: int) -> None:
@@ -68,7 +66,7 @@ class FinalWeightsFile:
         buffers = [buffer for model in self._models for buffer in model.buffers()]
         self._buffer_snapshot = {id(buffer): buffer.clone() for buffer in buffers if not _is_private_to_party(buffer)}
 
-    def named_tensors_to_save(self, shared: Mapping[int, T]) -> dict[str, Tensor | T]:
+    def named_tensors_to_save[T](self, shared: Mapping[int, T]) -> dict[str, Tensor | T]:
         """Returns the entries of the weights file, by name. ``shared`` maps ``id(parameter)`` to a value that is used
         in place of that parameter. Buffers come from the end-of-training snapshot, if there is one."""
         overrides: dict[int, Tensor | T] = {**self._buffer_snapshot, **shared}

@@ -10,7 +10,6 @@ import mmap
 import os
 from collections.abc import Iterable
 from functools import cache
-from typing import TypeAlias
 
 import numpy as np
 
@@ -19,7 +18,7 @@ from paceline.system.operating_system import CAN_REMAP_MEMORY
 from paceline.system.process_memory import count_page_faults
 from paceline.system.system_calls import check_libc_result, libc
 
-ByteRange: TypeAlias = tuple[int, int]  # a range of bytes [start, stop)
+type ByteRange = tuple[int, int]  # a range of bytes [start, stop)
 _PAGE_BYTES = mmap.PAGESIZE
 # The three highest bits of a pagemap entry mean: present, swapped, file-backed (Linux's admin-guide/mm/pagemap).
 _PRESENT = 0b100

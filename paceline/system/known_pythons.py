@@ -20,7 +20,7 @@ def check_python() -> None:
     if not is_python_known():
         name = f"{'free-threaded ' * _is_free_threaded()}{platform.python_implementation()} {platform.python_version()}"
         newest = ".".join(map(str, _NEWEST_VERSION))
-        raise HostError(f"paceline's workers need the standard build of CPython 3.11 to {newest}; this is {name}")
+        raise HostError(f"paceline's workers need the standard build of CPython 3.13 to {newest}; this is {name}")
 
 
 def _is_free_threaded() -> bool:

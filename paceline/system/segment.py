@@ -17,7 +17,6 @@ import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 from paceline.errors import HostError
 from paceline.system.file_io import free_disk_bytes, resize_sparse
@@ -27,8 +26,8 @@ from paceline.system.system_calls import allocate_file_range, errno_error, libc,
 
 # Parts of shared memory that hold one area per worker, each as (start, bytes per area, number of areas). A worker's
 # area is allocated when the worker starts. With 0 areas, pages are allocated only when they are written.
-PerWorkerRegions: TypeAlias = "Sequence[tuple[int, int, int]]"
-MappedMemory: TypeAlias = "mmap.mmap | memoryview"
+type PerWorkerRegions = Sequence[tuple[int, int, int]]
+type MappedMemory = mmap.mmap | memoryview
 
 PAGE_BYTES = 4096
 HUGE_PAGE_BYTES = 2 << 20  # the huge page size on x86-64, and on ARM with 4 KiB base pages

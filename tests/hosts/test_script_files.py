@@ -87,7 +87,7 @@ class Images(torch.utils.data.Dataset):
     paths = list(pathlib.Path("ima" + "ges").rglob("*.txt"))
     def __len__(self): return len(self.paths)
     def __getitem__(self, index): return int(self.paths[index].read_text())
-images = list(torch.utils.data.DataLoader(Images(), batch_size=None, num_workers=1))
+images = list(torch.utils.data.DataLoader(Images(), batch_size=None, num_workers=1, multiprocessing_context="fork"))
 native = subprocess.check_output(["cat", "data/table.h5"]).decode()
 points = numpy.loadtxt("po" + "ints.csv")
 print("has read", images, native, points, open(".settings").read(), os.path.exists("mine.txt"))

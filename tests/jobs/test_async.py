@@ -235,8 +235,8 @@ def step_with_gradients(
     run.wrap(optimizer)
     seen, stale = [], []
     with scheduled(run, turns):
-        for gradient in gradients:
-            weight.grad = torch.tensor(gradient, dtype=torch.float64)
+        for value in gradients:
+            weight.grad = torch.tensor(value, dtype=torch.float64)
             turns.take(run.rank)
             optimizer.step()
             seen.append(weight.tolist())

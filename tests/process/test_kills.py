@@ -29,6 +29,7 @@ for batch in loader:
 
 
 @pytest.mark.long
+@pytest.mark.linux_only
 def test_crash_with_served_data_ends_the_run_whatever_min_workers_is(runner: Runner) -> None:
     ended = runner.run(SECOND_WORKER_DIES, "--workers", "2", "--data", "served", "--min-workers", "1")
     assert ended.code != 0

@@ -27,7 +27,8 @@ def main():
     run = paceline.init()
     weight = torch.nn.Parameter(torch.zeros(SAMPLES, dtype=torch.float64))
     optimizer = torch.optim.SGD([weight], lr=1.0)
-    loader = DataLoader(Numbers(), batch_size=4, shuffle=True, num_workers=LOADERS)
+    method = "fork" if LOADERS else None
+    loader = DataLoader(Numbers(), batch_size=4, shuffle=True, num_workers=LOADERS, multiprocessing_context=method)
     optimizer, loader = run.wrap(optimizer, loader)
     mine = 0
     for _ in range(EPOCHS):
@@ -77,7 +78,7 @@ def main():
     run = paceline.init()
     weight = torch.nn.Parameter(torch.zeros(16, dtype=torch.float64))
     optimizer = torch.optim.SGD([weight], lr=1.0)
-    loader = DataLoader(range(16), num_workers=1, prefetch_factor=4)
+    loader = DataLoader(range(16), num_workers=1, prefetch_factor=4, multiprocessing_context="fork")
     optimizer, loader = run.wrap(optimizer, loader)
     mine = []
     for (number,) in loader:

@@ -47,7 +47,8 @@ class Stream(IterableDataset):
 run = paceline.init()
 x = torch.randn(70, 5)
 options = {"persistent": {"persistent_workers": True}, "prefetch": {"prefetch_factor": 5}}.get(sys.argv[1], {})
-loader = DataLoader(Stream() if sys.argv[1] == "stream" else TensorDataset(x), 10, num_workers=1, **options)
+data = Stream() if sys.argv[1] == "stream" else TensorDataset(x)
+loader = DataLoader(data, 10, num_workers=1, multiprocessing_context="fork", **options)
 model = torch.nn.Linear(5, 1)
 model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
 for epoch in range(3):

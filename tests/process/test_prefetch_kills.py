@@ -27,7 +27,10 @@ WRAP = "optimizer, loader = run.wrap(optimizer, loader)\n"
 def test_prefetch_counts_each_sample_once_per_epoch(options: str, loaders: int, runner: Runner) -> None:
     assert WRAP in kills.SCRIPT
     script = kills.SCRIPT.replace(WRAP, f"{WRAP}loader._paceline.prefetch_hook = len\n")
-    script = script.replace("shuffle=True)", f"shuffle=True, num_workers={loaders})")
+    if loaders:
+        script = script.replace(
+            "shuffle=True)", f"shuffle=True, num_workers={loaders}, multiprocessing_context='fork')"
+        )
     runner.write("counting.py", kills.COUNTING_MODULE)
     arguments = [str(SAMPLES), str(EPOCHS), str(KILLS), "0.03", "1", "launcher"]
     given = ["--restarts", "1000", "--workers", "2", "--checkpoint-every", "10", *options.split()]

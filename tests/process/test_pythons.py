@@ -59,7 +59,7 @@ def test_trains_without_functions_missing_in_conda_python(runner: Runner) -> Non
 @pytest.mark.skipif(find_conda() is None, reason="needs micromamba, mamba or conda")
 def test_trains_with_conda_forge_python(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH")  # so that the installed package trains, not this checkout
-    python = next(environment for environment in ENVIRONMENTS if environment.name == "newest-pytorch").python()
+    python = next(environment for environment in ENVIRONMENTS if environment.name == "conda").python()
     runner.write("train.py", SCRIPT)
     for command in (
         ("doctor",),

@@ -250,7 +250,7 @@ for number, x in enumerate(loader):
         sys.exit()
 print(len(os.sched_getaffinity(0)), "cores")
 print(subprocess.run(["echo", "subprocess"], capture_output=True, text=True).stdout, end="")
-with multiprocessing.Pool(2) as pool:
+with multiprocessing.get_context("fork").Pool(2) as pool:
     print(pool.map(abs, [-1, -2]))
 child = os.fork()
 if child == 0:

@@ -191,7 +191,7 @@ optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
 until = "all_exhausted_without_replacement"
 mixed = datasets.interleave_datasets([rows(), rows()], [0.5, 0.5], stopping_strategy=until)
 loaders = [
-    wds.WebLoader(tars(shardshuffle=6), batch_size=8, num_workers=2),
+    wds.WebLoader(tars(shardshuffle=6), batch_size=8, num_workers=2, multiprocessing_context="fork"),
     DataLoader(tars(shardshuffle=6).with_epoch(120), 8),
     DataLoader(before_init, 8, collate_fn=column),
     DataLoader(rows().shuffle().take(120), 8, collate_fn=column),

@@ -54,7 +54,8 @@ class Samples(torch.utils.data.TensorDataset):
     def __getitem__(self, index):
         return data[index] + {noise} * torch.rand(4)
 
-model, optimizer, loader = run.wrap(model, optimizer, DataLoader(Samples(data), 16, num_workers=1))
+loader = DataLoader(Samples(data), 16, num_workers=1, multiprocessing_context="fork")
+model, optimizer, loader = run.wrap(model, optimizer, loader)
 for epoch in range(2):
     for inputs in loader:
         train_step(model(inputs).square().mean())

@@ -15,9 +15,9 @@ from benchmarks.harness.row_memory import MemoryCgroup
 
 # Two processes share 60 MB of anonymous memory and 60 MB of a memfd, and have written a file of 60 MB.
 SHARING_SCRIPT = """
-import os, sys
+import ctypes, os, sys
 values = b"x" * 60_000_000
-os.write(os.memfd_create("shared"), values)
+os.write(ctypes.CDLL(None).memfd_create(b"shared", 0), values)
 os.write(os.open("/var/tmp", os.O_TMPFILE | os.O_WRONLY), values)
 if os.fork():
     print(flush=True)

@@ -64,7 +64,7 @@ def main() -> int:
         return 0
     begun = time.monotonic()
     failures = 0
-    with multiprocessing.Pool(args.processes) as pool:
+    with multiprocessing.get_context("fork").Pool(args.processes) as pool:
         jobs = ((worlds[seed % len(worlds)], seed) for seed in seeds)
         for failure in pool.imap_unordered(try_schedule, jobs, chunksize=20):
             if failure is not None:

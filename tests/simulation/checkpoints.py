@@ -17,6 +17,7 @@ from paceline.core.checkpoint import checkpoint_tensors, host_parts
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
 from paceline.protocol import messages
 from paceline.protocol.effects import CoordinatorEvent, MessageReceived
+from paceline.system.system_calls import memfd_create
 
 
 class SimulatedCheckpointStore:
@@ -37,7 +38,7 @@ class SimulatedCheckpointStore:
         """Informs the writer as ``core/launcher/launcher.py`` does, and writes without a thread."""
         match event:
             case MessageReceived(rank=rank, message=messages.CheckpointPart() as part):
-                fd = os.memfd_create("part")
+                fd = memfd_create("part")
                 os.write(fd, self._memory_by_part.pop(id(part)))
                 self.writer.add_worker_part(rank, part, fd)
             case MessageReceived(role="worker", rank=rank, message=messages.ProcessJoined()):

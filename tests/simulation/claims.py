@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 from paceline.core.data.lease_table import RING_SIZE
 from paceline.paces import Async, Bounded, Local, Overlap, Quorum
@@ -27,8 +26,8 @@ from tests.simulation.memory import LOADERS, Host
 from tests.simulation.plans import Plan
 from tests.simulation.scheduler import Task
 
-Batch: TypeAlias = "tuple[int, int]"  # pass, place in its global order; pass -1 is an evaluation
-Averaged: TypeAlias = "dict[int, tuple[Batch, ...]]"  # worker -> what its gradient was computed on
+type Batch = tuple[int, int]  # pass, place in its global order; pass -1 is an evaluation
+type Averaged = dict[int, tuple[Batch, ...]]  # worker -> what its gradient was computed on
 
 _COMPUTING = 3  # turns
 

@@ -31,7 +31,7 @@ import paceline
 run = paceline.init()
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-loader = DataLoader(TensorDataset(torch.ones(100_000, 4)), num_workers=1)
+loader = DataLoader(TensorDataset(torch.ones(100_000, 4)), num_workers=1, multiprocessing_context="fork")
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 for _ in range(10**9):
     for step, (inputs,) in enumerate(loader):

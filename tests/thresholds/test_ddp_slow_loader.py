@@ -35,7 +35,7 @@ class Noisy(torch.utils.data.Dataset):
 
 torch.manual_seed(0)
 seen = []
-for index, noise in torch.utils.data.DataLoader(Noisy(), num_workers=1):
+for index, noise in torch.utils.data.DataLoader(Noisy(), num_workers=1, multiprocessing_context="fork"):
     seen.append([index.item(), noise.item()])
     train_step()
 finish([module.weight.item(), seen])

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from types import FrameType
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -47,7 +47,7 @@ from paceline.starters.ssh.ssh_hosts import local_names_and_addresses, parse_wor
 from paceline.system.signals import ALARM_SIGNAL, handle_signals, set_alarm
 
 # Trains a job, and passes each of its records to a callback. An exception in the callback ends the run.
-TrialRunner: TypeAlias = Callable[[Job, Callable[[Record], None]], object]
+type TrialRunner = Callable[[Job, Callable[[Record], None]], object]
 
 ONE_MACHINE_REASON = "all workers are on one machine"
 _TRIAL_PACE = Local(1000)  # no trial reaches the end of this period

@@ -8,7 +8,6 @@ from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -27,7 +26,6 @@ from paceline.starters.ssh import leftovers, ssh_hosts
 from paceline.starters.ssh.remote_program import bundle_modules
 from paceline.starters.ssh.ssh_paths import run_over_ssh
 
-T = TypeVar("T")
 _DAY_S = 86_400
 _DEFAULT_DAYS = 7
 _HERE = "localhost"
@@ -93,7 +91,7 @@ def _find_local_checkpoint_parts(runs_directory: Path) -> list[Leftover]:
 def _find_submodels(runs_directory: Path) -> list[Leftover]:
     """Returns the sub-models that this machine has trained on its own tables, in other data owners' runs."""
     return [
-        Leftover(**leftovers.inspect_directory(str(path)) | {"only_copies": sorted(map(str, path.iterdir()))})
+        replace(Leftover(**leftovers.inspect_directory(str(path))), only_copies=sorted(map(str, path.iterdir())))
         for path in sorted(runs_directory.resolve().glob("joined/*/parts/"))
     ]
 
@@ -175,7 +173,7 @@ def _ask_hosts(hosts: Sequence[str], run_paths: list[str]) -> dict[str, list[Lef
     return found
 
 
-def _call_on_host(host: str, call: str, result_type: type[T]) -> T:
+def _call_on_host[T](host: str, call: str, result_type: type[T]) -> T:
     """Calls a function of ``leftovers.py`` on another machine. ``call``: the call as source code. Raises ConfigError,
     HostError."""
     # Login scripts may print text without a final newline before the answer.

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from paceline.config import (
     DEPRECATED_OPTION,
@@ -33,9 +33,9 @@ from paceline.system.shell_words import quote_word
 
 # Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
 # description of the group itself.
-OptionTable: TypeAlias = Mapping[str, Mapping[str, str]]
+type OptionTable = Mapping[str, Mapping[str, str]]
 # The options on a command line: ``{"run_dir": "runs", "json": True}`` for ``--run-dir runs --json``
-Flags: TypeAlias = Mapping[str, Any]
+type Flags = Mapping[str, Any]
 
 _GROUP_DESCRIPTIONS = {
     HelpGroup.MACHINES: {

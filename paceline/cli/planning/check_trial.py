@@ -116,7 +116,7 @@ def _hash_file(path: Path) -> str:
             digest = hashlib.sha256()
             for entry in storages:
                 with archive.open(entry) as storage:
-                    digest.update(hashlib.file_digest(storage, "sha256").digest())  # type: ignore[arg-type]
+                    digest.update(hashlib.file_digest(storage, "sha256").digest())  # type: ignore[call-overload]
             return digest.hexdigest()
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias, TypeVar
 
 from rich.text import Text
 
@@ -12,8 +11,7 @@ from paceline.cli.terminal import formatting
 from paceline.cli.terminal.terminal_text import escape_control_chars
 from paceline.events import STATES_BY_URGENCY, MachineStatus, WorkerState, WorkerStatus
 
-_Status: TypeAlias = WorkerStatus | MachineStatus
-_Row = TypeVar("_Row", bound=_Status)
+type _Status = WorkerStatus | MachineStatus
 
 _MIN_LINES_IF_SHORTENED = 4  # the header, two workers, and a line with the number of omitted workers
 _MAX_HOST_WIDTH = 24
@@ -86,7 +84,7 @@ def format_machine_table(machines: Sequence[MachineStatus], *, width: int, heigh
     return _format_first_fitting(layouts, hidden, width) if shown else []
 
 
-def _select_rows(rows: Sequence[_Row], height: int) -> tuple[list[_Row], list[_Row]]:
+def _select_rows[Row: _Status](rows: Sequence[Row], height: int) -> tuple[list[Row], list[Row]]:
     """Returns the rows to show, and the others. Prefers rows with an urgent state."""
     if len(rows) < height:
         return list(rows), []

@@ -16,7 +16,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import msgspec
 import torch
@@ -48,7 +48,7 @@ from paceline.protocol import messages
 from paceline.system import segment
 
 # A worker's saved state: (JSON document, tensors, True if it was saved by a worker of the same rank).
-SavedWorkerState: TypeAlias = "tuple[dict[str, Any], TensorsByKey, bool]"
+type SavedWorkerState = tuple[dict[str, Any], TensorsByKey, bool]
 TensorsByFile = Mapping[str, Mapping[str, torch.Tensor]]
 
 

@@ -17,7 +17,7 @@ from paceline.errors import ConfigError
 from paceline.system.process_memory import drop_mapped_pages
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 DTYPES = {
     "float64": ("F64", 8),

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
@@ -28,8 +28,7 @@ from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import StreamOpened
 
-T = TypeVar("T")
-CountSamplesFn: TypeAlias = "Callable[[Any], int]"
+type CountSamplesFn = Callable[[Any], int]
 
 
 class BatchSharder(WorkerLoader):
@@ -326,7 +325,7 @@ class StreamSharder(BatchSharder):
 
         return all_batches, total, batch_size, sample_counter
 
-    def _iter_and_report_first_hash(self, batches: Iterable[T], epoch: int) -> Iterator[T]:
+    def _iter_and_report_first_hash[T](self, batches: Iterable[T], epoch: int) -> Iterator[T]:
         for index, batch in enumerate(batches):
             if not index:
                 self._report_first_hash(rounded_fingerprint_of_batch(batch), epoch)
@@ -408,7 +407,7 @@ def shard_stream_with_sample_counts(
         yield batch, sample_counter(batch)
 
 
-def shard_stream(
+def shard_stream[T](
     batches: Iterable[T],
     data_shard: DataShard,
     epoch: int,

@@ -7,15 +7,12 @@ the epoch. Each time, a ``TrainedBatches`` records the progress so far.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 import msgspec
 import numpy as np
 
 from paceline.core.data.load_balancing import BatchSizeChanges, apply_batch_size_changes
 from paceline.core.data.sample_assignment import batch_bounds, owner_ranks
-
-T = TypeVar("T")
 
 
 class TrainedBatches(msgspec.Struct, frozen=True):
@@ -55,7 +52,7 @@ class TrainedBatches(msgspec.Struct, frozen=True):
     def batch_size_differs(self, batch_size: int) -> bool:
         return batch_size not in (0, self.batch_size) and self.batch_size != 0
 
-    def remaining_batches(self, batches: Iterable[T], total: int | None, batch_size: int = 0) -> Iterator[T]:
+    def remaining_batches[T](self, batches: Iterable[T], total: int | None, batch_size: int = 0) -> Iterator[T]:
         """Yields the batches that were not trained on. ``total``: the number of batches in the epoch, None if unknown.
 
         If the batch size has changed to ``batch_size``, a new batch counts as trained on if its middle sample was

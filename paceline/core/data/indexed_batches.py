@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count as count_up
 from itertools import islice
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from paceline.core.data.seeds import seed_stream
 from paceline.errors import ConfigError
 from paceline.protocol.batch_claims import BatchClaim
 
-CountedBatch: TypeAlias = "tuple[Any, int]"  # a batch and its number of samples
+type CountedBatch = tuple[Any, int]  # a batch and its number of samples
 
 
 class StepBatchReader(Protocol):

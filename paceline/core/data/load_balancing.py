@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, MutableSequence, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from paceline.protocol.sharding import MAX_JOINS_PER_EPOCH
 
@@ -17,12 +17,12 @@ if TYPE_CHECKING:  # the launcher imports this module, and does not load numpy
     import numpy as np
     from numpy.typing import NDArray
 
-WorkerBatchSizes: TypeAlias = tuple[int, ...]  # each worker's batch size within one global batch
-BatchSizesFn: TypeAlias = Callable[[int], WorkerBatchSizes]  # index of a global batch -> each worker's batch size
-SizesAndStop: TypeAlias = tuple[WorkerBatchSizes, int]  # the sizes, and the first global batch that may have others
+type WorkerBatchSizes = tuple[int, ...]  # each worker's batch size within one global batch
+type BatchSizesFn = Callable[[int], WorkerBatchSizes]  # index of a global batch -> each worker's batch size
+type SizesAndStop = tuple[WorkerBatchSizes, int]  # the sizes, and the first global batch that may have others
 # The changes of batch sizes in an epoch: (index of the first global batch, each worker's size). Before the first
 # change, all sizes are equal.
-BatchSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
+BatchSizeChanges = tuple[tuple[int, WorkerBatchSizes], ...]
 
 # A worker's speed is measured as the median of at least MIN_STEPS step times (MIN_STEPS_AT_START in the first
 # measurement) that span at least MIN_MEASUREMENT_S seconds. So one slow step, or a brief load from another program,

@@ -62,7 +62,7 @@ def owner_ranks(
     if sharding_id:
         salt = splitmix64(salt ^ np.uint64(sharding_id))
     mixed = splitmix64(indices.astype(np.uint64) ^ salt)
-    return (mixed % np.uint64(workers)).astype(np.int64)
+    return np.asarray(mixed % np.uint64(workers), np.int64)
 
 
 def splitmix64(value: np.ndarray | np.uint64) -> np.ndarray:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
 
 from paceline.core.params.gpu_rngs import gpu_rngs
 
-T = TypeVar("T")
 # Offset between derived seeds. It is large, so they do not collide if a script uses seeds 42, 43, ...
 _SEED_STRIDE = 0x9E3779B97F4A7C15
 
@@ -69,7 +68,7 @@ def temporary_seed(seed: int, *generators: torch.Generator) -> Iterator[None]:
         yield
 
 
-def iter_with_isolated_rng(
+def iter_with_isolated_rng[T](
     make_iterator: Callable[[], Iterator[T]], seed: int, *generators: torch.Generator
 ) -> Iterator[T]:
     """Yields the items of ``make_iterator()`` under a separate RNG state, seeded with ``seed``. So all workers get the

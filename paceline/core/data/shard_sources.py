@@ -14,14 +14,13 @@ from enum import IntEnum
 from functools import cached_property
 from itertools import islice
 from pathlib import PurePosixPath
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.data.sample_count import iter_leaves
 from paceline.core.data.seeds import temporary_seed
 from paceline.core.data.worker_info import as_only_loader_process
 
-T = TypeVar("T")
 SHARDS_PER_GROUP = 8
 
 
@@ -126,7 +125,7 @@ class ShardSource:
         return zlib.crc32(repr([path.removeprefix(f"{folder}/") for path in paths]).encode())
 
 
-def interleave(iterables: Iterable[Iterable[T]], max_open: int) -> Iterator[T]:
+def interleave[T](iterables: Iterable[Iterable[T]], max_open: int) -> Iterator[T]:
     """Yields items from ``max_open`` iterables in turn. When an iterable ends, the next one takes its place."""
     iterators = map(iter, iterables)
     turns = [*islice(iterators, max_open)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TypeAlias
 
 import msgspec
 
@@ -163,8 +162,8 @@ def run_parameter_server(
                 shard.apply_log_entry(run_state, shard_index, entry, context.rank)
 
 
-_SyncStepTask: TypeAlias = tuple[ServerShard, int, tuple[int, ...]]
-_LogEntryTask: TypeAlias = tuple[ServerShard, int, LogEntry]
+type _SyncStepTask = tuple[ServerShard, int, tuple[int, ...]]
+type _LogEntryTask = tuple[ServerShard, int, LogEntry]
 
 
 def next_server_task(

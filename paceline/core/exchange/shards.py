@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
@@ -15,7 +15,6 @@ from paceline.core.params.optimizers import ParamGroup, clone_optimizer, decode_
 from paceline.core.params.param_shard import ParamShard
 from paceline.core.params.undo_buffer import CHUNK_BYTES
 
-S = TypeVar("S", bound=GradientSlot)
 SKIP_GRADIENT_WEIGHT = -1.0  # weight of a gradient that must not be applied, since it has NaN or infinite values
 
 
@@ -81,7 +80,9 @@ class ShardCache:
         self._hyperparameters_by_shard[shard] = groups
         return groups
 
-    def valid_slots_and_weights(self, slots: Sequence[S], weights: Sequence[float]) -> tuple[list[S], list[float]]:
+    def valid_slots_and_weights[S: GradientSlot](
+        self, slots: Sequence[S], weights: Sequence[float]
+    ) -> tuple[list[S], list[float]]:
         """Returns the gradient buffers that count in the average, and their weights; empty if none is finite."""
         if min(weights, default=0) > 0:
             return list(slots), list(weights)

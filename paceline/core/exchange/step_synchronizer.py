@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar, cast
+from typing import Protocol
 
 from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.shard_updater import ShardUpdater
@@ -29,8 +29,6 @@ from paceline.protocol.step_completion import (
     choose_updaters,
 )
 from paceline.protocol.sync_steps import NEVER_STEP, NORM_IDS_PER_STEP, WaitDone, Waiting, find_contributors
-
-T = TypeVar("T")
 
 
 class RemoteStepForwarder(Protocol):
@@ -144,21 +142,19 @@ class StepSynchronizer(Synchronizer):
         waiting_s = (complete_s - pushed_s) + (time.monotonic() - updated_s)
         return StepResult(step, contributors, waiting_s, updating_s=updating_s)
 
-    def _wait_avoiding_deadlock(self, poll: Callable[[], T | Waiting]) -> T:
+    def _wait_avoiding_deadlock[T](self, poll: Callable[[], T | Waiting]) -> T:
         """Blocks until ``poll`` returns something other than ``Waiting``; avoids a deadlock between two optimizers.
 
         A new worker may join while the others are between the steps of optimizers A and B on one batch. They would wait
         for it in B's step, while it waits for them in A's next step. So the new worker skips that step of B.
         """
         while True:
-            outcome = cast(
-                "T | StepSynchronizer", self._run_state.wait_until(lambda: self._find_optimizer_to_skip(poll()))
-            )
+            outcome = self._run_state.wait_until(lambda: self._find_optimizer_to_skip(poll()))
             if not isinstance(outcome, StepSynchronizer):
                 return outcome
             outcome.join()
 
-    def _find_optimizer_to_skip(self, outcome: T | Waiting) -> T | Waiting | StepSynchronizer:
+    def _find_optimizer_to_skip[T](self, outcome: T | Waiting) -> T | Waiting | StepSynchronizer:
         """Returns another optimizer's synchronizer if this newly joined worker must skip that optimizer's current step;
         otherwise returns ``outcome``.
 
@@ -431,7 +427,7 @@ class StepSynchronizer(Synchronizer):
             )
         )
 
-    def raise_if_deadlocked(self, outcome: T) -> T:
+    def raise_if_deadlocked[T](self, outcome: T) -> T:
         """Returns ``outcome``, or raises ConfigError if it means a deadlock: this worker waits for another worker,
         which in turn waits for this one in ``step()`` or ``clip_grad_norm_`` of a different optimizer."""
         if isinstance(outcome, Waiting) and outcome.awaited_rank < len(self._memory.last_pushed_step):

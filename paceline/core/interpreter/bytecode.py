@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import takewhile
 from types import CodeType
-from typing import TypeAlias
 
 # Since Python 3.15, a ``for`` loop keeps two values on the stack: an iterator and nothing, or a sequence and an index.
 STACK_SLOTS_PER_LOOP = 2 if sys.version_info >= (3, 15) else 1
@@ -36,7 +35,7 @@ class ForLoop:
     iterator_stack_slot: int  # index of the loop's iterator on the interpreter's value stack
 
 
-_StackState: TypeAlias = tuple[tuple[ForLoop, ...], int]  # the open loops, and the number of values on the stack
+type _StackState = tuple[tuple[ForLoop, ...], int]  # the open loops, and the number of values on the stack
 
 
 @cache
@@ -159,7 +158,7 @@ def is_next_without_default(code: CodeType, offset: int) -> bool:
     graph = _control_flow_graph(code)
     current = graph.instruction_index(offset)
     call = graph.instructions[current]
-    if call.opname not in ("CALL", "PRECALL") or call.arg != 1:
+    if call.opname != "CALL" or call.arg != 1:
         return False
     return any(
         instruction.argval == "next" and _source_position(instruction) == _source_position(call)
@@ -239,7 +238,7 @@ class _ControlFlowGraph:
     def is_in_loop(self, index: int, backward_jump: int) -> bool:
         """True if ``backward_jump``, which jumps over the instruction ``index``, repeats a loop around it.
 
-        Since Python 3.12, exception handlers are at the function's end, and also jump back to the statement after their
+        Exception handlers are at the function's end, and also jump back to the statement after their
         ``try`` or ``with``. So a handler's jump counts only if it is the back edge of a natural loop: every path to it
         passes its target.
         """

@@ -110,12 +110,11 @@ def rewind_iterator(counter: Any, target: int) -> None:
     if count <= 0 or type(counter) not in COUNTING_ITERATOR_TYPES[3:]:
         return
     _, arguments, *index = counter.__reduce__()
-    if type(counter) is RANGE_ITERATOR:
-        count //= abs(arguments[0].step)
     if index and index[0] is not None:
         counter.__setstate__(max(index[0] - count, 0))
-    elif type(counter) is RANGE_ITERATOR:  # since Python 3.12, this iterator stores only the remaining range
+    elif type(counter) is RANGE_ITERATOR:  # this iterator stores only the remaining range
         remaining = arguments[0]
+        count //= abs(remaining.step)
         fields = (ctypes.c_long * 3).from_address(id(counter) + object.__basicsize__)
         if list(fields) == [remaining.start, remaining.step, len(remaining)]:
             fields[0] -= count * remaining.step

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import gc
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def list_instances(base: type[T]) -> list[T]:
+def list_instances[T](base: type[T]) -> list[T]:
     """``base`` must be defined in Python. Uses each object's real type, since a proxy's ``__class__`` may run code.
 
     Avoids ``gc.get_objects``: a thread that is building a tuple raises SystemError if that list has the tuple."""

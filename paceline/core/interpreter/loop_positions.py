@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Iterator, Mapping
 from operator import length_hint
 from types import GeneratorType
-from typing import Any, TypeAlias
+from typing import Any
 
 from paceline.core.interpreter.bytecode import (
     STACK_SLOTS_PER_LOOP,
@@ -29,7 +29,7 @@ from paceline.core.interpreter.iterator_positions import (
 from paceline.core.interpreter.stack_frames import VariableScope, can_read_loops, loop_iterators
 
 # Scope name -> for each of the scope's loops, outermost first, the positions of its counting iterators.
-LoopPositions: TypeAlias = dict[str, list[list[int]]]
+type LoopPositions = dict[str, list[list[int]]]
 _COUNT_ONLY_TYPES = (enumerate, itertools.islice)
 
 

@@ -1,7 +1,7 @@
 """Reads and writes the variables of the script's running functions, and reads the iterators of their ``for`` loops.
 
 Python has no interface to these iterators. They are read from the frame's memory, whose layout is measured once and is
-the same in CPython 3.11 to 3.15: the locals, then the value stack.
+the same in CPython 3.13 to 3.15: the locals, then the value stack.
 """
 
 from __future__ import annotations
@@ -105,12 +105,7 @@ class VariableScope:
         elif self.module_globals is not None:
             self.module_globals[name] = value
         elif self.frame is not None and name in _local_names(self.frame.f_code):
-            variables = self.frame.f_locals
-            variables[name] = value
-            if sys.version_info < (3, 13):  # before 3.13, ``f_locals`` is a copy that keeps the script's tensors alive
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.frame), ctypes.c_int(0))
-                if not {"locals", "vars"} & {*self.frame.f_code.co_names}:
-                    variables.clear()
+            self.frame.f_locals[name] = value
 
 
 def _is_data(value: Any) -> bool:
@@ -226,18 +221,7 @@ def _is_user_source_file(file: str) -> bool:
 
 
 def frame_locals(frame: FrameType) -> dict[str, Any]:
-    if sys.version_info >= (3, 13):
-        return dict(frame.f_locals)
-    # Avoid ``f_locals``: it keeps the values alive, and changes the dict that the script got from ``locals()``.
-    code = frame.f_code
-    variables = {}
-    names = _local_names(code)
-    for name, value in zip(names, _read_frame_slots(frame, range(len(names))), strict=True):
-        if type(value) is CellType and (name in code.co_cellvars or name in code.co_freevars):
-            value = cell_value(value)
-        if value is not UNSET:
-            variables[name] = value
-    return variables
+    return dict(frame.f_locals)
 
 
 def can_read_loops(frame: FrameType) -> bool:

@@ -6,12 +6,11 @@ They call the ``out`` variants of ``mm`` and ``addmm``, which ``product_override
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
 
-Kernel: TypeAlias = Callable[[Tensor, Tensor, Tensor | None], Tensor]
+type Kernel = Callable[[Tensor, Tensor, Tensor | None], Tensor]
 
 
 def standard_product(left: Tensor, right: Tensor, bias: Tensor | None) -> Tensor:

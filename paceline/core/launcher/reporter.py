@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from queue import SimpleQueue
-from typing import IO, Any, TypeAlias
+from typing import IO, Any
 
 import msgspec
 
@@ -38,8 +38,8 @@ from paceline.protocol.gradient_trend import find_unstable_layer
 from paceline.system.shell_words import quote_word
 
 # Role and rank of the process that failed, and its error.
-ProcessFailure: TypeAlias = tuple[str, int, messages.ProcessFailed]
-RecordQueue: TypeAlias = "SimpleQueue[events.Record | None]"  # records to print; None marks the end of the run
+type ProcessFailure = tuple[str, int, messages.ProcessFailed]
+type RecordQueue = SimpleQueue[events.Record | None]  # records to print; None marks the end of the run
 _NORM_HISTORY_LENGTH = 200  # number of recent gradient norm measurements that a new one is compared with
 _WORKER_TIMES_INTERVAL_S = 10.0  # how often the workers' times are written to run.json
 _MAX_QUEUED_RECORDS = 1000  # worker 0's output is held back while the print queue has more records than this

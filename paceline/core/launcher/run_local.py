@@ -17,7 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import TypeAlias
 
 import msgspec
 
@@ -67,7 +66,7 @@ _FORKSERVER_EXIT_TIMEOUT_S = 2.0
 
 
 # A factory for functions that replace the default code of workers or servers. The ExitStack is closed after the run.
-RoleOverrideFactory: TypeAlias = Callable[[Job, contextlib.ExitStack], Mapping[str, RoleOverride]]
+type RoleOverrideFactory = Callable[[Job, contextlib.ExitStack], Mapping[str, RoleOverride]]
 
 
 def run_local(

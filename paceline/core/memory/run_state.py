@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
-from typing import TypeAlias, TypeVar, cast
+from typing import cast
 
 from paceline.core.data.load_balancing import BatchSizeTable
 from paceline.core.memory.atomics import atomic_view
@@ -46,7 +46,6 @@ _CACHE_LINE_WORDS = 8  # words in a cache line; each member's counter has its ow
 _NUM_SPINS = 40
 _ABORT_POLL_INTERVAL_S = 0.5  # a sleeping process checks for an abort at least this often, even if no process wakes it
 
-T = TypeVar("T")
 # Type of a function like ``RunState.report_waiting``: its context manager marks this process as waiting, not as stuck.
 ReportWaiting = Callable[[], AbstractContextManager[None]]
 
@@ -77,7 +76,7 @@ def _shared_int_property(index: int) -> int:
 
 
 # a number of 64-bit words, or a function that computes it from (workers, servers)
-_ArraySize: TypeAlias = "int | Callable[[int, int], int]"
+type _ArraySize = int | Callable[[int, int], int]
 
 
 class _SharedArrayField:
@@ -506,7 +505,7 @@ class RunState(TrackedRunState):
         for member in range(self.max_workers_and_servers + 1):
             futex.wake(self._address + (self._futex_counters_start + member * _CACHE_LINE_WORDS) * 8)
 
-    def wait_until(self, check: Callable[[], T | Waiting]) -> T:
+    def wait_until[T](self, check: Callable[[], T | Waiting]) -> T:
         """Calls ``check`` until the result is not Waiting, and returns the result. Before each new call, sleeps until
         the worker or server named in Waiting has changed its status. Raises RunAbortedError when the launcher stops the
         run."""

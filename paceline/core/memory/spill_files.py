@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -23,9 +23,8 @@ from paceline.system.nameless_files import open_linkable_file
 from paceline.system.offloading import disk_temp_directory
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
-Key = TypeVar("Key")
 MIN_SPILL_BYTES = 16 << 20
 _CHUNK_BYTES = 4 << 20
 _SYNC_INTERVAL_BYTES = 16 << 20
@@ -40,7 +39,7 @@ def total_bytes(tensors: Iterable[torch.Tensor]) -> int:
     return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
-def read_only_copies(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, torch.Tensor]:
+def read_only_copies[Key](tensors: Mapping[Key, torch.Tensor]) -> dict[Key, torch.Tensor]:
     """Returns copies on the CPU that must never be written to. They are in a file if they are large, and the disk has
     room."""
     plain = {key: tensor for key, tensor in tensors.items() if _is_plain(tensor)}

@@ -92,7 +92,7 @@ def _run_trial(
     device = next(parameter.device for group in optimizer.param_groups for parameter in group["params"])
     weights = [(_WEIGHT * gradient.sign()).to(device).requires_grad_() for _ in optimizer.param_groups]
     # The defaults replace what training has changed in a group, so that a restarted worker finds the same family.
-    groups = [
+    groups: list[dict[str, Any]] = [
         copy_settings(group) | copy_settings(optimizer.defaults) | {"lr": _LR, "params": [weight]}
         for group, weight in zip(optimizer.param_groups, weights, strict=True)
     ]

@@ -1,4 +1,4 @@
-"""Lets the patches of ``os.stat`` see ``os.path.exists`` and its relatives, which Python 3.12 has in C on Windows."""
+"""Lets the patches of ``os.stat`` see ``os.path.exists`` and its relatives, which Python has in C on Windows."""
 
 from __future__ import annotations
 

@@ -66,4 +66,5 @@ def encode_job(job: Job) -> dict[str, Any]:
 
 
 def decode_job(fields: dict[str, Any]) -> Job:
-    return Job(**(fields | {"pace": parse_pace(fields["pace"]), "run_dir": Path(fields["run_dir"])}))
+    parsed: dict[str, Any] = {"pace": parse_pace(fields["pace"]), "run_dir": Path(fields["run_dir"])}
+    return Job(**fields | parsed)

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from multiprocessing import Pipe
 from multiprocessing.connection import wait
 from pathlib import Path
-from typing import NoReturn, Protocol, TypeVar
+from typing import NoReturn, Protocol
 
 import torch
 
@@ -49,21 +49,19 @@ _failure_reason_fd = -1  # in a forked copy and its children: the file that ``ex
 # True during a fork whose parent waits until the child has ended. The child then needs no copy of shared tensors.
 is_fork_awaited = ContextVar("is_fork_awaited", default=False)
 
-T = TypeVar("T")
-
 
 class IsolatedRunner(Protocol):
     """Runs ``work`` and returns its result, but discards its changes to the model. Raises ForkFailedError, or the
     ConfigError that ``work`` raised."""
 
-    def __call__(self, work: Callable[[], T]) -> T: ...
+    def __call__[T](self, work: Callable[[], T]) -> T: ...
 
 
 class ForkFailedError(Exception):
     """A forked process ended without a result: the script raised an error, or the process was killed or hung."""
 
 
-def call_in_fork(work: Callable[[], T], idle_timeout_s: float = IDLE_TIMEOUT_S) -> T:
+def call_in_fork[T](work: Callable[[], T], idle_timeout_s: float = IDLE_TIMEOUT_S) -> T:
     """Runs ``work`` in a forked process, and returns its result. Raises ForkFailedError, or the ConfigError that
     ``work`` raised.
 

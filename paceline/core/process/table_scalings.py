@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.errors import UsageError
 
 SavedScaling = dict[str, list[Any]]  # column -> mean and deviation, or categories
 # table's name, or "" -> the scalings that calls of ``Table.fit`` returned.
 ScalingsByTable = dict[str, list[SavedScaling]]
-T = TypeVar("T", bound=SavedScaling)
 
 fitted_scalings: ScalingsByTable = {}  # feature scalings that ``Table.fit`` has returned in this process
 saved_scalings: ScalingsByTable = {}  # feature scalings saved with the initial weights
@@ -34,7 +33,7 @@ def set_saved_scalings(scalings: Mapping[str, list[SavedScaling]]) -> None:
     saved_scalings.update(scalings)
 
 
-def load_or_fit_scaling(columns: Sequence[str], fit: Callable[[], T]) -> SavedScaling | T:
+def load_or_fit_scaling[T: SavedScaling](columns: Sequence[str], fit: Callable[[], T]) -> SavedScaling | T:
     """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``fit``. Raises
     UsageError if the saved model has some of these columns in another list, which the script has not asked for."""
     saved = saved_scalings.get(_current_table_name, [])

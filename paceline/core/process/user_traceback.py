@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from traceback import TracebackException
 from types import FrameType, FunctionType, ModuleType, NoneType
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.core.patches import patch
 from paceline.system.loaded_modules import module_globals
@@ -21,7 +21,6 @@ _EXAMPLES_DIRECTORY = f"{_PACKAGE_DIRECTORY}examples{os.sep}"
 _KERNEL_FILE = os.path.join(PACKAGE_DIRECTORY, "core", "kernels", "product_override.py")
 _STDLIB_DIRECTORY = f"{Path(os.__file__).parent}{os.sep}"
 
-T = TypeVar("T")
 _added_user_paths: tuple[str, ...] = ()
 _cache_clearers = list[Callable[[], None]]()
 
@@ -101,7 +100,7 @@ def add_user_code(paths: Sequence[str]) -> None:
             clear()
 
 
-def cache_until_user_code_changes(function: Callable[[Any], T]) -> Callable[[Any], T]:
+def cache_until_user_code_changes[T](function: Callable[[Any], T]) -> Callable[[Any], T]:
     cached = cache(function)
     _cache_clearers.append(cached.cache_clear)
     return cached

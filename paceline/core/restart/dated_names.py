@@ -19,7 +19,7 @@ from datetime import date
 from functools import partial
 from pathlib import PurePath
 from types import CodeType, FrameType
-from typing import Any, TypeAlias
+from typing import Any
 
 from paceline.core.interpreter.stack_frames import is_user_code, script_frames, user_scopes_on_stack
 from paceline.core.patches import patch_list
@@ -28,7 +28,7 @@ from paceline.core.process.user_traceback import is_user_module
 from paceline.core.restart.created_directories import CreatedDirectories
 from paceline.core.variables.timers import DAY_S, iter_script_values
 
-TimeByCall: TypeAlias = dict[str, str | int | float]
+TimeByCall = dict[str, str | int | float]
 
 _TEXT_FUNCTIONS = ("strftime", "ctime", "asctime", "date.isoformat", "datetime.isoformat")  # datetime calls strftime
 _NUMBER_FUNCTIONS = ("time", "time_ns", "timestamp")

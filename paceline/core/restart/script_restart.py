@@ -31,7 +31,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from paceline.config import Job
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
@@ -77,7 +77,6 @@ from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.restart_plan import LoopId, RestartAction, SnapshotView, next_snapshot_action, plan_replay
 from paceline.protocol.script_loaders import OutermostLoaderLoop
 
-RestorerT = TypeVar("RestorerT", bound=VariableRestorer)
 NOT_REACHED_REASON = "saved in a loop that the script has not come to"
 CYCLE_REASON = "itertools.cycle repeats the batches that it has seen, and a restarted script does not read all again"
 CYCLE_FIX = "in place of itertools.cycle(loader), use (batch for _ in itertools.count() for batch in loader)"
@@ -403,7 +402,7 @@ class ScriptRestart:
                 fix="paceline resume",
             )
 
-    def create_restorer(
+    def create_restorer[RestorerT: VariableRestorer](
         self, kind: type[RestorerT], saved: SavedVariables, loop: OutermostLoaderLoop, missed: int, *, rereads: bool
     ) -> RestorerT:
         self.states.advance(RestartEvent.SNAPSHOT_LOOP_REACHED)

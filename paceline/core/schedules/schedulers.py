@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial, wraps
 from itertools import count, pairwise
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakValueDictionary, ref
 
 from torch import optim
@@ -32,11 +32,10 @@ class HasOptimizer(Protocol):
     def optimizer(self) -> optim.Optimizer: ...
 
 
-T = TypeVar("T")
 COUNTERS = ("last_epoch", "_step_count", "T_cur", "T_i")  # the integer attributes that a scheduler's steps change
 
 
-class SchedulerMap(MutableMapping[LRScheduler, T]):
+class SchedulerMap[T](MutableMapping[LRScheduler, T]):
     """Has weak keys that are compared by identity, since a dataclass has no hash. It is read in every batch, where
     torch's ``WeakIdKeyDictionary`` would make a tenth of a small step's calls."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -35,7 +35,7 @@ from paceline.system import segment
 from paceline.system.segment import round_up_to_page
 
 # A callback that copies a remote worker's values to this host. It is called only if the values must be broadcast.
-FetchRemoteValuesCallback: TypeAlias = Callable[[], None]
+type FetchRemoteValuesCallback = Callable[[], None]
 _PAUSE = "pause"  # the kind of a barrier that continues the previous collective call
 
 

@@ -18,7 +18,7 @@ from functools import partial
 from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, MethodType
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -41,8 +41,8 @@ from paceline.core.variables.variable_changes import VariablesView
 
 # (hash of the settings, hash of the rest). The rest may be a cache, or differ between processes: texts, private
 # attributes, random generators and closures. Any difference prevents a skip, but only other settings end a restart.
-_Hashes: TypeAlias = tuple[int, int]
-IsRestoredFn: TypeAlias = Callable[[Any, str], bool]  # takes a sampler or a data set, and the name of an attribute
+type _Hashes = tuple[int, int]
+type IsRestoredFn = Callable[[Any, str], bool]  # takes a sampler or a data set, and the name of an attribute
 
 HOOKS_PREFIX = "the hooks of "
 LOGGING_HOOKS_PREFIX = "the logging hooks of "

@@ -6,7 +6,7 @@ import operator
 import sys
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from paceline.core.data.sample_count import iter_leaves
 
-HookTable: TypeAlias = dict[int, Any]  # torch's own: the ID of a hook's handle -> the hook
+type HookTable = dict[int, Any]  # torch's own: the ID of a hook's handle -> the hook
 
 _WRITING_OPERATORS = ("__set__", "__setitem__", "__iand__", "__ior__", "__ixor__", "__ipow__", "__imod__", "backward")
 

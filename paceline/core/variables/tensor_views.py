@@ -74,7 +74,7 @@ def find_array_views(saved: Mapping[int, ValueNode], values: Collection[Any]) ->
         if base is None or offset + (value.nbytes if _is_contiguous(value) else 1) > base.nbytes:
             base = value if _is_contiguous(value) else base
         elif is_new(value) and np.ndarray in (type(value), type(base)):
-            strides = value.strides if type(value) is np.ndarray else [n * value.itemsize for n in value.stride()]
+            strides = value.strides if isinstance(value, np.ndarray) else [n * value.itemsize for n in value.stride()]
             yield TensorView(id(value), id(base), None, offset, tuple(strides))
 
 

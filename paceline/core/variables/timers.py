@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from enum import Enum
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -26,7 +26,7 @@ _MAX_TIMERS = 200
 _MAX_VALUES = 20_000
 _MAX_CONTAINER_LEN = 500
 
-_Path: TypeAlias = tuple[Any, ...]  # a scope's name, a variable, then keys and attributes
+type _Path = tuple[Any, ...]  # a scope's name, a variable, then keys and attributes
 
 
 class SavedTimer(msgspec.Struct, array_like=True, frozen=True):

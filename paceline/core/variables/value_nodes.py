@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
-Scalar: TypeAlias = bool | int | float | str | None
-VariablePath: TypeAlias = tuple[Scalar, ...]  # a scope's name, a variable's name, then attributes, keys and indices
+type Scalar = bool | int | float | str | None
+type VariablePath = tuple[Scalar, ...]  # a scope's name, a variable's name, then attributes, keys and indices
 
 
 class ValueNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -29,7 +29,7 @@ class ValueNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_changed_in_place: bool = False
 
 
-DescribedValue: TypeAlias = Scalar | ValueNode
+type DescribedValue = Scalar | ValueNode
 
 # the kinds whose parts can change one by one
 DICT = "dict"

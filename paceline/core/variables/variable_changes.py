@@ -9,7 +9,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from numbers import Number
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -34,7 +34,7 @@ from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitErro
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import TOO_LARGE_REASON, ValueRestorer
 
-DescribedVariables: TypeAlias = dict[tuple[str, str], DescribedValue]  # (scope, variable) -> its value
+type DescribedVariables = dict[tuple[str, str], DescribedValue]  # (scope, variable) -> its value
 _PROCESS_START_S = time.time()
 CHANGED_BY_REPLAY_REASON = "was changed by the repeated epochs, and is too large to be reset"
 

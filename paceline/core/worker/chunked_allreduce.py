@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
-from typing import NoReturn, Protocol, TypeAlias
+from typing import NoReturn, Protocol
 
 import torch
 from torch import Tensor
@@ -22,7 +22,7 @@ from paceline.protocol.gradient_chunks import CHUNK_BYTES, GradientRange
 from paceline.protocol.lockstep import RankGoneError, check_all_arrived
 from paceline.protocol.messages import REDUCE_COLLECTIVE_ID
 
-ChunkFn: TypeAlias = Callable[[int, Tensor], None]  # takes a chunk's index, and its values as a flat tensor
+type ChunkFn = Callable[[int, Tensor], None]  # takes a chunk's index, and its values as a flat tensor
 CHUNK_TENSOR_NAMES = ("chunk/0", "chunk/1")  # on a link, for even and odd rounds
 SUM_TENSOR_NAME = "chunk/sum"
 ROUNDS_PER_CALL = 1 << 22

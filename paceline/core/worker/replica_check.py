@@ -124,7 +124,8 @@ class ReplicaCheck(Check):
         # A restarted script does not know its predecessor's samples in this epoch. And the others may have stepped
         # while it computed its first batch, so its settings are compared from its second step on.
         is_partial = self._num_reports == 1 and self._runtime.variable_calls.restart_reason
-        values = self._weights(sorted(first_steps)) | {"settings": {}, "schedulers": {}, "constant settings": {}}
+        values = self._weights(sorted(first_steps))
+        values |= {"settings": {}, "schedulers": {}, "constant settings": {}}
         for index, ((step, settings), *second_step) in first_steps.items():
             later = second_step[0][1].items() & self._format_hyperparameters(index).items() if second_step else set()
             constant = dict(settings.items() & later)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -39,7 +39,6 @@ from paceline.network.tensor_channel import TensorHeader
 from paceline.network.tensor_commands import weighted_mean_gradients
 
 PartyResponse = tuple[Any, list[Tensor]]
-T = TypeVar("T")
 
 
 class PartyTrainer:
@@ -426,7 +425,7 @@ class PartyTrainer:
                 self._optimizer.state[self._parameters[name]] = state
 
 
-def _decode_payload(header: TensorHeader, payload_type: type[T]) -> T:
+def _decode_payload[T](header: TensorHeader, payload_type: type[T]) -> T:
     return msgspec.msgpack.decode(header.argument, type=payload_type)
 
 

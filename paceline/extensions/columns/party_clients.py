@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import msgpack
 from torch import Tensor, nn, optim
@@ -26,8 +26,6 @@ from paceline.extensions.columns.party_channels import create_transport
 from paceline.extensions.columns.party_connection import PartyConnection
 from paceline.extensions.columns.party_endpoints import decode_party_endpoints
 from paceline.extensions.columns.remote_columns import RemoteColumns
-
-T = TypeVar("T")
 
 
 class WorkerPartyClients(Extension):
@@ -110,7 +108,7 @@ class WorkerPartyClients(Extension):
     def after_wrap_loader(self, loader: BatchSharder) -> None:
         loader.batch_hook = self.on_batch
 
-    def on_batch(self, batch: T) -> T:
+    def on_batch[T](self, batch: T) -> T:
         values = pytree.tree_leaves(batch)
         for columns in self._proxy_module_by_party.values():
             columns.prefetch_forward(values)

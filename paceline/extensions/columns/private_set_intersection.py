@@ -166,7 +166,7 @@ def _import_psi_library() -> Any:
     except ImportError as error:
         raise HostError(
             "private matching of keys needs openmined-psi, which is not installed",
-            why="openmined-psi is built for CPython 3.11 to 3.13 on x86-64 Linux with glibc 2.35 or newer",
+            why="openmined-psi is built only up to Python 3.13, on x86-64 Linux with glibc 2.35 or newer",
             fix="pip install 'paceline[psi]'",
         ) from error
     return python

@@ -143,7 +143,7 @@ class RemoteColumns(_RemoteSubmoduleProxy):
         if not needs_grad:
             return self._remote_forward(rows, needs_grad=False)[1].to(rows.device)
         anchor = torch.zeros((), requires_grad=True)  # autograd calls ``backward`` only if an input needs a gradient
-        activations: Tensor = _RemoteForwardFunction.apply(  # type: ignore[no-untyped-call]
+        activations: Tensor = _RemoteForwardFunction.apply(
             anchor, rows, self._remote_forward, self._remote_backward, self._forward_ids_to_free
         )
         return activations

@@ -9,7 +9,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import torch
 import torch._functorch.config
@@ -20,7 +20,7 @@ from paceline.core.patches import patch_list
 from paceline.extensions.ddp.replay_log import tensor_from_bytes, tensor_to_bytes
 
 # An operation's name and the size of its input -> its results, in order.
-GradientReads: TypeAlias = dict[str, list[bytes | bool | int | float]]
+GradientReads = dict[str, list[bytes | bool | int | float]]
 
 _MAX_RECORDED_BYTES = 512
 # Operations of torch 2.13 whose Python result, or whose result's shape, depends on the values.

@@ -9,7 +9,6 @@ import itertools
 import math
 import struct
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -92,7 +91,7 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     checksums: dict[int, int] = {}  # see ``watched_values.py``; emptied once a later step has a snapshot
 
 
-HistoryRecord: TypeAlias = CallRecord | StepRecord
+HistoryRecord = CallRecord | StepRecord
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(HistoryRecord)
 

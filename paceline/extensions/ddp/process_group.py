@@ -60,7 +60,7 @@ class RecordedProcessGroup(dist.ProcessGroup):
     """
 
     def __init__(self, rank: int, size: int, log: CollectiveLog, before_barrier: Callable[[], None]) -> None:
-        super().__init__(rank, size)  # type: ignore[call-arg]
+        super().__init__(rank, size)
         self._rank = rank
         self._size = size
         self._log = log

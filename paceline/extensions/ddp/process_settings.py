@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib.machinery import ModuleSpec
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.utils._device
@@ -19,8 +19,8 @@ import torch.utils._device
 from paceline.core.patches import patch_list
 
 # (kind, name) -> value. The kind is "flag", "variable", or an attribute of a logger.
-_Settings: TypeAlias = dict[tuple[str, str], Any]
-_Accessors: TypeAlias = tuple[Callable[[], Any], Callable[[Any], object]]
+type _Settings = dict[tuple[str, str], Any]
+type _Accessors = tuple[Callable[[], Any], Callable[[Any], object]]
 
 _LOGGER_DEFAULTS = {"handlers": [], "filters": [], "propagate": True, "disabled": False, "level": logging.NOTSET}
 # Attributes of ``torch.backends`` in torch 2.13; earlier versions lack some. Setting one may change those after it.

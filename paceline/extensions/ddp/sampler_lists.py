@@ -8,7 +8,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -16,8 +16,8 @@ import torch
 
 from paceline.core.variables.checksums import as_byte_array
 
-_Key: TypeAlias = tuple[int, str]  # the index of a sampler, and the name of its attribute
-SavedLists: TypeAlias = dict[_Key, tuple[bool, bytes]]  # (True if the sampler changes the list in place, its content)
+type _Key = tuple[int, str]  # the index of a sampler, and the name of its attribute
+type SavedLists = dict[_Key, tuple[bool, bytes]]  # (True if the sampler changes the list in place, its content)
 
 
 class SamplerLists:

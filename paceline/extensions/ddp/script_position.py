@@ -68,7 +68,7 @@ def _wraps_loader(generator: GeneratorType[Any, Any, Any], depth: int = 8) -> bo
     """True if the generator reads a loader, also through other iterators."""
     if (frame := generator.gi_frame) is None or not generator.gi_suspended:
         return False
-    pending = [generator.gi_yieldfrom, *loop_iterators(frame), *frame_locals(frame).values()]
+    pending: list[Any] = [generator.gi_yieldfrom, *loop_iterators(frame), *frame_locals(frame).values()]
     while pending:
         kind = type(value := pending.pop())
         if kind is TrackedBatches or (kind is GeneratorType and depth and _wraps_loader(value, depth - 1)):

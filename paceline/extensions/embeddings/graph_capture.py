@@ -4,7 +4,6 @@ get an error that explains how to serve the model instead."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 import torch
 from torch import fx
@@ -12,8 +11,6 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 
 from paceline.errors import ConfigError
 
-_Parameters = ParamSpec("_Parameters")
-_Result = TypeVar("_Result")
 _FAKE_MODE = torch._C._TorchDispatchModeKey.FAKE
 
 
@@ -34,7 +31,7 @@ def is_capturing_graph(ids: object) -> bool:
     return torch._C._is_tracing() or torch._C._get_dispatch_mode(_FAKE_MODE) is not None or isinstance(ids, fx.Proxy)
 
 
-def run_uncompiled(method: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
+def run_uncompiled[**Parameters, Result](method: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
     """Works like ``torch.compiler.disable(method, reason=...)``, but does not load torch's compiler at import time.
     torch shows the reason when it cannot split the graph: with ``fullgraph=True``, and in a strict export."""
     uncompiled = _disable_dynamo(method)

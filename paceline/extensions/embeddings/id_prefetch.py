@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import starmap
 from math import prod
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,9 +23,9 @@ from torch import Tensor
 from paceline.core.params.c_calls import view_as_array
 from paceline.extensions.embeddings.table_spec import Array
 
-_BatchPath: TypeAlias = tuple[Any, ...]  # the keys and indices that lead from a batch to one of its tensors
-_Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
-_ShapeAndStrides: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]  # shape and strides
+type _BatchPath = tuple[Any, ...]  # the keys and indices that lead from a batch to one of its tensors
+type _Slices = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
+type _ShapeAndStrides = tuple[tuple[int, ...], tuple[int, ...]]  # shape and strides
 
 _VIEW_TTL_BATCHES = 8  # a learned location of ids in the batch is forgotten after this many batches without a lookup
 # If the script copies ids before the lookup, their learned location in the batch expires after this many batches. It is

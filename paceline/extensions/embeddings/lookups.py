@@ -43,7 +43,7 @@ class GatherRows(torch.autograd.Function):
     @classmethod
     def from_lookup(cls, lookup: Lookup, shape: torch.Size, on_gradient: GradientCallback) -> Tensor:
         """Returns the lookup's result. ``shape``: the shape of the looked-up ids."""
-        result: Tensor = cls.apply(_REQUIRES_GRAD, (lookup, shape, on_gradient))  # type: ignore[no-untyped-call]
+        result: Tensor = cls.apply(_REQUIRES_GRAD, (lookup, shape, on_gradient))
         return result
 
     @staticmethod

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -18,9 +18,6 @@ from paceline.errors import ConfigError
 from paceline.extensions.embeddings.active_rows import ActiveRows
 from paceline.extensions.embeddings.export_file import LookupOptions, contiguous_bytes, write_export
 from paceline.extensions.embeddings.mapped_rows import MappedExport, MappedRows, copy_to_torch
-
-_Model = TypeVar("_Model", bound=nn.Module)
-_Table = TypeVar("_Table", bound="TableModule")
 
 
 class TableModule(nn.Module):
@@ -49,7 +46,7 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
     model_saves.record_saved(model.parameters())
 
 
-def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
+def open_model[Model: nn.Module](model: Model, path: str | os.PathLike[str]) -> Model:
     """Loads the dense weights of an export into the model, and returns the model in evaluation mode.
 
     Its tables are frozen, and read their rows from the file. After this call, the file may be renamed or deleted, but
@@ -81,9 +78,9 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     return model.eval()
 
 
-def open_table(
-    module_class: type[_Table], path: str | os.PathLike[str], name: str | None, overrides: Mapping[str, Any]
-) -> _Table:
+def open_table[Table: "TableModule"](
+    module_class: type[Table], path: str | os.PathLike[str], name: str | None, overrides: Mapping[str, Any]
+) -> Table:
     """Implements ``Embedding.open``."""
     tables = MappedExport(Path(path)).tables
     if name is None and len(tables) == 1:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import nn
 
@@ -20,7 +20,7 @@ from paceline.paces import Sync
 from paceline.system.operating_system import CAN_FORK
 
 # A gradient check. Returns None in the worker; in a forked copy of the worker, returns the batches for the script.
-GradientCheck: TypeAlias = "Callable[[BatchSharder], Iterator[Any] | None]"
+type GradientCheck = Callable[[BatchSharder], Iterator[Any] | None]
 
 
 class GradientCheckExtension(Extension):

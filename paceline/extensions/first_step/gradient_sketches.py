@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -20,8 +20,8 @@ _RELATIVE_TOLERANCE = 1e-4  # relative difference below which gradients are equa
 _NOISE_MARGIN_FACTOR = 10  # a difference between gradients counts only above this multiple of the noise
 
 # Name of a parameter or buffer -> random projection of a tensor.
-ProjectionsByName: TypeAlias = "dict[str, list[float]]"
-Vector: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
+type ProjectionsByName = dict[str, list[float]]
+type Vector = np.ndarray[Any, np.dtype[np.float64]]
 
 
 class GradientSketch(msgspec.Struct):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import prod
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -74,7 +74,7 @@ class SampleSelection:
         }[self.subset]
 
 
-MakeBatchFn: TypeAlias = "Callable[[SampleSelection], Any]"  # collates the selected samples into a batch
+type MakeBatchFn = Callable[[SampleSelection], Any]  # collates the selected samples into a batch
 
 
 def iter_selected_batches(

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from itertools import filterfalse
-from typing import Any, SupportsIndex, TypeVar
+from typing import Any, SupportsIndex
 from weakref import WeakKeyDictionary
 
 import torch
@@ -25,7 +25,6 @@ from paceline.core.params.flat_layout import is_remote
 from paceline.core.params.gpu_rngs import gpu_rngs
 from paceline.errors import ConfigError
 
-T = TypeVar("T")
 _CACHE_NAMES = ("cache", "past_key_values")  # the second is that of earlier versions
 # With these arguments, generate() needs a cache or returns it.
 _CACHE_ARGUMENTS = (
@@ -40,7 +39,7 @@ def find_transformers(model: nn.Module) -> list[nn.Module]:
     return [module for module in model.modules() if hasattr(type(module), "can_generate")]
 
 
-def call_without_default_cache(
+def call_without_default_cache[T](
     model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], call: Callable[[], T]
 ) -> T:
     """A model that gets a cache, or ``use_cache=True``, still fills it."""
@@ -210,7 +209,8 @@ class _DeferredCache:
         return self.fill()[index]
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.fill())
+        items: Iterator[Any] = iter(self.fill())
+        return items
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:  # for copy, deepcopy and torch.save
         return self.fill().__reduce_ex__(protocol)

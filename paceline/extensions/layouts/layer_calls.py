@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from threading import local
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import torch
@@ -27,7 +27,7 @@ from paceline.errors import ConfigError
 
 # What follows the tensor if a layer returns a tuple: each item is None, or the position or name of an argument that
 # the layer passes on, as T5's blocks do with their position bias.
-OtherOutputs: TypeAlias = tuple[int | str | None, ...] | None
+type OtherOutputs = tuple[int | str | None, ...] | None
 
 
 class LayerCall(msgspec.Struct, frozen=True):

@@ -61,7 +61,7 @@ class MemoryEstimator:
             register(module, name, parameter)
             if type(parameter) is nn.Parameter:
                 self.has_fake_parameters = True
-                module._parameters[name] = mode.from_tensor(parameter)  # type: ignore[assignment]  # keeps weight ties
+                module._parameters[name] = mode.from_tensor(parameter)  # keeps weight ties
 
         def stop(*_: Any, **__: Any) -> None:
             self.measure_activations()

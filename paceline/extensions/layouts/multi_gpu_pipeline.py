@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from msgspec.structs import replace
@@ -51,7 +51,6 @@ from paceline.extensions.layouts.pipelined_model import (
 from paceline.extensions.layouts.run_and_restore import run_and_restore_state
 from paceline.system.host_load import count_gpus
 
-T = TypeVar("T")
 _TRAINING_MEMORY_FACTOR = 4  # training needs 4 times the parameters' memory: values, gradients and AdamW's two moments
 
 
@@ -118,7 +117,7 @@ class MultiGpuPipeline(PipelinedModel):
     def choose_layers_to_pipeline(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> LayerChain:
         saved_attributes = dict(vars(self))
 
-        def run_isolated(work: Callable[[], T]) -> T:
+        def run_isolated[T](work: Callable[[], T]) -> T:
             try:
                 return run_and_restore_state(model, work)
             finally:

@@ -144,10 +144,10 @@ class GPipeSchedule:
                 if trains:
                     token = _SendMicroBatchFunction.apply(
                         batch, token, len(sent), *sent, *([] if micro_batch_index else trainable)
-                    )  # type: ignore[no-untyped-call]
+                    )
             outputs = [_raise_if_stage_failed(*last_stage.receive())[1][0] for _ in range(num_micro_batches)]
             self._last_sent_layer_settings = settings
-            output: Tensor = _ConcatMicroBatchesFunction.apply(batch, token, outputs)  # type: ignore[no-untyped-call]
+            output: Tensor = _ConcatMicroBatchesFunction.apply(batch, token, outputs)
         if previous_stages is not None and not _are_close(expected, outputs[0]):
             if self.num_batches_started > 2:  # at batch 2, the previous stages have computed only their first batch
                 raise ConfigError(

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from copy import copy
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -19,10 +19,8 @@ from paceline.errors import ConfigError
 from paceline.extensions.layouts.layer_calls import remove_post_accumulate_hooks
 from paceline.extensions.layouts.reachable_state import reachable_containers
 
-T = TypeVar("T")
 
-
-def run_and_restore_state(model: nn.Module, work: Callable[[], T]) -> T:
+def run_and_restore_state[T](model: nn.Module, work: Callable[[], T]) -> T:
     """Runs ``work``, undoes its changes to ``model`` and the RNGs, and returns its result. Raises ForkFailedError, or
     the ConfigError that ``work`` raised.
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy
 import torch
@@ -42,7 +42,7 @@ MIN_HOSTS = 5  # fewer hosts send to each other directly, which takes two hops a
 MAX_CHUNK_BYTES = 2**23
 _POLL_INTERVAL_S = 0.5
 
-_Values: TypeAlias = NDArray[Any]
+type _Values = NDArray[Any]
 
 
 def can_schedule(layout: FlatLayout, num_hosts: int, codec: Codec | None, pace: Pace) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.errors import HostError
 from paceline.hosts.files import file_requests as requests
@@ -15,8 +15,6 @@ from paceline.network.files.file_protocol import FileEntry, FileTransferError, c
 from paceline.protocol.drives import without_drive
 from paceline.protocol.hosts.file_plan import FileStatus, is_normalized, is_within
 
-T = TypeVar("T")
-
 _DISK_HEADROOM_BYTES = 200_000_000
 
 
@@ -24,7 +22,7 @@ class FileRequester(ABC):
     """All methods raise HostError."""
 
     @abstractmethod
-    def exchange(self, talk: Callable[[FileConnection], T]) -> T:
+    def exchange[T](self, talk: Callable[[FileConnection], T]) -> T:
         """Calls ``talk`` with a connection that nothing else uses meanwhile."""
 
     @abstractmethod

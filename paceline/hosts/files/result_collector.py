@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -33,8 +32,6 @@ from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.saved_files import SavedVersions, Writer
 from paceline.system.file_clock import has_mtime
 from paceline.system.paths import realpath, relpath
-
-T = TypeVar("T")
 
 REPLACED_DIRECTORY = "replaced"  # in the run's directory
 MODULE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".pyw")  # these could shadow a package that the next run imports
@@ -243,7 +240,7 @@ class _WorkerFileRequester(FileRequester):
     def is_connected(self) -> bool:
         return not self._connection.link.end_reason
 
-    def exchange(self, talk: Callable[[FileConnection], T]) -> T:
+    def exchange[T](self, talk: Callable[[FileConnection], T]) -> T:
         with self._lock:
             try:
                 return talk(self._connection)

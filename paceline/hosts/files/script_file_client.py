@@ -5,7 +5,6 @@ from __future__ import annotations
 import mmap
 import threading
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from paceline.core.process.machine_directories import find_roots
 from paceline.errors import HostError
@@ -18,7 +17,6 @@ from paceline.protocol.hosts.saved_files import SavedFileList
 from paceline.system.host_identity import host_id
 from paceline.system.processes import register_at_fork
 
-T = TypeVar("T")
 ClientArguments = tuple[tuple[str, int], str, bytes | None, dict[str, str]]
 
 _FIRST_CONNECT_TIMEOUT_S = 10.0  # the server listens before any worker starts, so only a firewall takes longer
@@ -90,7 +88,7 @@ class ScriptFileClient(FileRequester):
         frame = FileFrame(encode_json(requests.CopyNotice(text, [*subjects])))
         self.exchange(lambda connection: connection.send(frame))
 
-    def exchange(self, talk: Callable[[FileConnection], T]) -> T:
+    def exchange[T](self, talk: Callable[[FileConnection], T]) -> T:
         for _ in range(_MAX_ATTEMPTS):
             if self.has_run_ended:
                 raise HostError("the run has ended, so no more files are copied")

@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from paceline.core.process import file_sharing, run_in_fork
 from paceline.core.process.machine_directories import find_writable_cache
@@ -27,8 +26,6 @@ from paceline.protocol.hosts.file_plan import translate_path
 from paceline.protocol.hosts.saved_files import Writer
 from paceline.system.file_clock import read_file_clock_ns
 from paceline.system.paths import abspath, is_kernel_path
-
-T = TypeVar("T")
 
 
 class WorkerFiles(file_sharing.FileSharing):
@@ -81,7 +78,7 @@ class WorkerFiles(file_sharing.FileSharing):
             is_kernel_path(path) or path.startswith(self._copies.fetched_directory)
         )
 
-    def call_locked(self, function: Callable[[], T], default: T) -> T:
+    def call_locked[T](self, function: Callable[[], T], default: T) -> T:
         """Returns ``default`` after the run's end, and in a copy of the worker, which must not use the network."""
         if run_in_fork.is_script_copy() or self.is_busy:
             return default

@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.memory.run_state import AWAITS_SERVED_WORKER, PauseReason, RunAbortedError, RunState
@@ -44,8 +44,6 @@ from paceline.system.system_calls import wait_readable
 _POLL_INTERVAL_S = 0.1  # how often a waiting proxy checks whether the run is being stopped
 _STOP_REASON_TIMEOUT_S = 1.0
 _KILL_TIMEOUT_S = 1.0  # how long to wait for a killed process to end
-
-_MessageT = TypeVar("_MessageT", remote_messages.RpcRequest, remote_messages.WorkerResponse)
 
 
 def poll_link_event(inbox: TensorInbox, run_state: RunState) -> LinkEvent | None:
@@ -200,7 +198,9 @@ class WorkerConnection:
             with suppress(LinkEndedError):  # the end of the link also arrives as an event
                 self.link.send(remote_messages.StopRequested())
 
-    def _receive_message(self, message_type: type[_MessageT]) -> _MessageT:
+    def _receive_message[MessageT: (remote_messages.RpcRequest, remote_messages.WorkerResponse)](
+        self, message_type: type[MessageT]
+    ) -> MessageT:
         awaited_since_s = time.monotonic()
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER):
             while True:

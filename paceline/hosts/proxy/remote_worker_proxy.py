@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from socket import socket
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -66,7 +66,7 @@ from paceline.system.processes import process_exists
 _LOST_NOTICE_DELAY_S = 3.0  # the user is told of a lost worker only if it has not reconnected within this time
 
 # sends the run's file descriptors to a worker on this host, and returns the socket to it
-SendDescriptors: TypeAlias = Callable[[RemoteProcessInfo], socket | None]
+type SendDescriptors = Callable[[RemoteProcessInfo], socket | None]
 
 
 def run_worker_proxy(forked: ForkArguments) -> None:

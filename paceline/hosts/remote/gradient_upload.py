@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
 
 import torch
 
@@ -19,7 +18,7 @@ from paceline.hosts.servers.server_links import ShardedPushPull
 from paceline.network.tensor_inbox import send_range
 
 # (name, tensor, start, stop): sends values ``[start, stop)``.
-OutgoingRange: TypeAlias = tuple[str, torch.Tensor, int, int]
+type OutgoingRange = tuple[str, torch.Tensor, int, int]
 
 
 class GradientUploader:

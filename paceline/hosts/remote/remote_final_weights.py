@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeAlias
 
 import torch
 
@@ -14,8 +13,8 @@ from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.protocol.hosts.remote_messages import FinalWeightDescription, FinalWeights
 
-ParamLocation: TypeAlias = tuple[int, int]  # (index of an optimizer, index of a parameter in that optimizer)
-GetNamedWeights: TypeAlias = Callable[[Mapping[int, ParamLocation]], Mapping[str, torch.Tensor | ParamLocation]]
+type ParamLocation = tuple[int, int]  # (index of an optimizer, index of a parameter in that optimizer)
+type GetNamedWeights = Callable[[Mapping[int, ParamLocation]], Mapping[str, torch.Tensor | ParamLocation]]
 
 
 def send_final_weights(

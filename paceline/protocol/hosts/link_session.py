@@ -17,13 +17,10 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import msgspec
 
 from paceline.protocol.messages import MAX_WIRE_INT
-
-T = TypeVar("T")
 
 VERSION = 7  # version of the protocol between hosts
 
@@ -51,7 +48,7 @@ class LinkLimits:
     max_unacked_messages: int = 4096  # `send` waits while more messages than this are unacknowledged
 
 
-class SendWindow(Generic[T]):
+class SendWindow[T]:
     """The sent messages that are not acknowledged yet. ``T``: the type of an encoded message."""
 
     def __init__(self, max_bytes: int, max_messages: int) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 
@@ -164,7 +164,7 @@ class ParametersUpdated(OptimizerMessage, frozen=True, tag=96):
     is_compressed: bool = False  # the values are compressed differences from the worker's last values
 
 
-CoordinatorToServer: TypeAlias = (
+CoordinatorToServer = (
     TensorFragment
     | RunEnded
     | AttachOptimizer
@@ -174,7 +174,7 @@ CoordinatorToServer: TypeAlias = (
     | FetchParamsOrState
     | StartEmbeddingServers
 )
-ServerToCoordinator: TypeAlias = (
+ServerToCoordinator = (
     TensorFragment
     | ServerAddress
     | SyncStepApplied
@@ -184,8 +184,8 @@ ServerToCoordinator: TypeAlias = (
     | ServerSigtermReceived
     | EmbeddingServerAddresses
 )
-WorkerToServer: TypeAlias = TensorFragment | PullParameters
-ServerToWorker: TypeAlias = TensorFragment | ParametersUpdated
+WorkerToServer = TensorFragment | PullParameters
+ServerToWorker = TensorFragment | ParametersUpdated
 
 
 # --- commands of the coordinator that a server can decode, but may be unable to carry out ---

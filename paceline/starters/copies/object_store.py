@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -16,7 +16,6 @@ from paceline.errors import ConfigError, HostError
 from paceline.starters.copies.store_commits import BLOCK_NAME_PATTERN, MAX_COMMIT_BYTES, StoreCommit, StoredBlock
 from paceline.store_address import hide_credentials
 
-_Result = TypeVar("_Result")
 _PACKAGE_BY_PROTOCOL = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "az": "adlfs", "abfs": "adlfs"}
 
 
@@ -115,7 +114,7 @@ class StoreDirectory:
     def _read(self, name: str, max_bytes: int) -> bytes:
         return self._request("read from", name, lambda files, path: bytes(files.cat_file(path, start=0, end=max_bytes)))
 
-    def _request(self, verb: str, name: str, action: Callable[[Any, str], _Result]) -> _Result:
+    def _request[Result](self, verb: str, name: str, action: Callable[[Any, str], Result]) -> Result:
         """Calls ``action`` with fsspec's file system and the path of ``name``. ``verb`` names the action in errors."""
         try:
             with suppress(PermissionError):  # try twice: the second call uses the new credentials if they were renewed
@@ -128,7 +127,7 @@ class StoreDirectory:
                 fix = f"give this machine valid credentials that may {verb} that address"
             raise HostError(f"cannot {verb} {self.address}: {reason}", fix=fix) from None
 
-    def _call_driver(self, name: str, action: Callable[[Any, str], _Result]) -> _Result:
+    def _call_driver[Result](self, name: str, action: Callable[[Any, str], Result]) -> Result:
         import fsspec
 
         files, path = fsspec.url_to_fs(self.address)

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -47,8 +47,6 @@ from paceline.starters.copies.saved_runs import (
     parse_checkpoint_step,
     read_run_id,
 )
-
-T = TypeVar("T")
 
 _RESPONSE_TIMEOUT_S = 120.0
 _MIN_DISK_BYTES_PER_S = 10e6  # bytes per second; the assumed disk speed of the receiver, for computing time limits
@@ -144,7 +142,7 @@ class RunTransferLink:
         except (LinkEndedError, TimeoutError) as error:
             raise self.abort_and_make_error(str(error)) from None
 
-    def receive(self, kind: type[T], timeout_s: float = _RESPONSE_TIMEOUT_S) -> T:
+    def receive[T](self, kind: type[T], timeout_s: float = _RESPONSE_TIMEOUT_S) -> T:
         """Returns the next message, which must be of this kind. Raises the error that the peer reports."""
         message: T = self.receive_expected_event(kind, timeout_s).message
         return message

@@ -6,7 +6,6 @@ import platform
 from contextlib import closing, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import TypeVar
 
 from paceline.core.process.machine_directories import find_writable_cache
 from paceline.errors import ConfigError, HostError
@@ -34,7 +33,6 @@ from paceline.starters.invitations.join_messages import (
 from paceline.system.default_route import find_permission_fix
 
 _TIMEOUT_S = 6.0  # to connect, and again for the answer
-_Answer = TypeVar("_Answer")
 
 
 class RunUnavailableError(HostError):
@@ -78,7 +76,7 @@ class JoinClient:
     def delete_machine_key(self) -> None:
         self._key_path.unlink(missing_ok=True)
 
-    def _request(self, request: JoinRequest, answer_type: type[_Answer]) -> _Answer:
+    def _request[Answer](self, request: JoinRequest, answer_type: type[Answer]) -> Answer:
         answer = self._exchange(request)
         if isinstance(answer, JoinRefused):
             raise (ConfigError if answer.is_final else RunUnavailableError)(answer.reason)

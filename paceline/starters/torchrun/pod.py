@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import FrameType
-from typing import TypeVar
 
 from paceline.starters.torchrun.first_pod import FirstPod, StoreConnection
 from paceline.system.prctl import adopt_orphans
@@ -28,7 +27,6 @@ _WAIT_NOTICE_DELAY_S = 30.0
 _FIRST_POD_TIMEOUT_S = 1800.0  # a new pod may need a new node, which must pull the image
 # A pod whose torchrun fails this often while the first pod keeps running has a fault of its own.
 _MAX_FAILURES_PER_STORE = 3
-_T = TypeVar("_T")
 
 
 def main(command: Sequence[str]) -> int:
@@ -89,7 +87,7 @@ def _follow_first_pod(torchrun: _Torchrun, first_pod: FirstPod) -> int:
         store = store.replacement
 
 
-def _wait_for(find: Callable[[], _T | None], what: str, torchrun: _Torchrun) -> _T:
+def _wait_for[T](find: Callable[[], T | None], what: str, torchrun: _Torchrun) -> T:
     """Returns the first result of ``find`` that is not None. Raises SystemExit after SIGTERM or the timeout."""
     start_s = time.monotonic()
     has_warned = False

@@ -27,7 +27,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -81,7 +81,7 @@ from paceline.system.prctl import die_with_parent
 # keeps alive the store that rank 0 serves when there is no torchrun, so that restarted ranks can use it
 _keepalive_stores: list[Any] = []
 _COMPARE_ONLY_REASON = "torchrun starts the script, so paceline can only compare files"
-RankRole: TypeAlias = "tuple[Worker | ProcessContext | StageScriptRunner, MultiHostPipeline | None]"
+type RankRole = tuple[Worker | ProcessContext | StageScriptRunner, MultiHostPipeline | None]
 
 
 class JoinedRun(NamedTuple):

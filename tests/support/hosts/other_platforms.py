@@ -13,6 +13,8 @@ from tests.support.paths import ROOT
 from tests.versions import PROJECT, Environment
 
 ARM_TOOLS = ("qemu-aarch64", "aarch64-linux-gnu-gcc")  # Debian: qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+_ARM_LIBC = "/usr/aarch64-linux-gnu"
+_ARM_PYTHON = "3.14"
 _ARM_TORCH = "torch==2.9.1"  # its wheel for ARM needs no CUDA
 # pip would choose the dependencies of this machine's processor, which include CUDA.
 _TORCH_DEPENDENCIES = ("filelock", "typing-extensions", "sympy", "networkx", "jinja2", "fsspec")
@@ -27,11 +29,12 @@ def install_other_python() -> Path:
 def install_arm_python() -> Path:
     """Returns a script that Python takes for its own executable, so that its child processes are emulated too."""
     system = ROOT / ".cache" / "versions" / "arm"
-    packages = system / "usr" / "lib" / "python3" / "dist-packages"
-    python = system / "usr" / "bin" / "emulated-python"
+    packages = system / "lib" / f"python{_ARM_PYTHON}" / "site-packages"
+    python = system / "bin" / "emulated-python"
     if not python.exists():
         shutil.rmtree(system, ignore_errors=True)
-        _unpack_debian_packages(system, "python3.11", "libstdc++6")
+        create = ["micromamba", "create", "-qy", "-p", system, "--platform", "linux-aarch64", "--override-channels"]
+        subprocess.run([*create, "-c", "conda-forge", "--no-pyc", f"python={_ARM_PYTHON}", "libstdcxx"], check=True)
         platforms = (f"--platform={name}" for name in _ARM_PLATFORMS)
         install = [
             sys.executable,
@@ -42,12 +45,13 @@ def install_arm_python() -> Path:
             "--target",
             packages,
             "--only-binary=:all:",
+            f"--python-version={_ARM_PYTHON}",
             *platforms,
         ]
         others = [each for each in PROJECT["dependencies"] if not each.startswith("torch")]
-        subprocess.run([*install, "--python-version=3.11", *others, *_TORCH_DEPENDENCIES], check=True)
-        subprocess.run([*install, "--python-version=3.11", "--no-deps", _ARM_TORCH], check=True)
-        words = ARM_TOOLS[0], "-cpu", "neoverse-n1", "-L", system, "-0", python, python.with_name("python3.11")
+        subprocess.run([*install, *others, *_TORCH_DEPENDENCIES], check=True)
+        subprocess.run([*install, "--no-deps", _ARM_TORCH], check=True)
+        words = ARM_TOOLS[0], "-cpu", "neoverse-n1", "-L", _ARM_LIBC, "-0", python, python.with_name("python")
         python.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, words))} "$@"\n')
         python.chmod(0o755)
     own = packages / "paceline"
@@ -59,17 +63,3 @@ def install_arm_python() -> Path:
         )
     compileall.compile_dir(own, quiet=1)  # much faster here than under emulation
     return python
-
-
-def _unpack_debian_packages(system: Path, *names: str) -> None:
-    """Leaves this machine's own list of packages alone."""
-    apt = system / "apt"
-    for folder in ("lists", "archives"):
-        (apt / folder / "partial").mkdir(parents=True)
-    (apt / "status").touch()
-    settings = "APT::Architecture=arm64", "APT::Architectures=arm64", f"Dir::State={apt}", f"Dir::Cache={apt}"
-    command = ["apt-get", "-qq", *(f"-o{each}" for each in (*settings, f"Dir::State::status={apt}/status"))]
-    subprocess.run([*command, "update"], check=True)
-    subprocess.run([*command, "install", "-y", "--download-only", "--no-install-recommends", *names], check=True)
-    for archive in (apt / "archives").glob("*.deb"):
-        subprocess.run(["dpkg", "-x", archive, system], check=True)

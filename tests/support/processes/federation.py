@@ -31,6 +31,7 @@ class InProcessGrid(Grid):  # type: ignore[misc]  # mypy reads no types of Flowe
     def __init__(self, app: ClientApp, nodes: int, settings: dict[str, Any]) -> None:
         TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1  # messages cannot be made without
         self._app = app
+        self._replies: dict[str, Message] = {}
         self._contexts = {
             node + 1: Context(1, node + 1, {"partition-id": node, "num-partitions": nodes}, RecordDict(), settings)
             for node in range(nodes)
@@ -50,17 +51,16 @@ class InProcessGrid(Grid):  # type: ignore[misc]  # mypy reads no types of Flowe
         return list(self._contexts)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        raise NotImplementedError
+        for message in messages:
+            message_id = message.metadata.__dict__["_message_id"] = f"to-{message.metadata.dst_node_id}"
+            self._replies[message_id] = self._app(message, self._contexts[message.metadata.dst_node_id])
+        return list(self._replies)
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        raise NotImplementedError
+        return [self._replies.pop(message_id) for message_id in message_ids]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        replies = []
-        for message in messages:
-            message.metadata.__dict__["_message_id"] = f"to-{message.metadata.dst_node_id}"
-            replies.append(self._app(message, self._contexts[message.metadata.dst_node_id]))
-        return replies
+        return self.pull_messages(self.push_messages(messages))
 
 
 def load(path: Path) -> ModuleType:

@@ -13,7 +13,7 @@ NUM_SAMPLES, EPOCHS = 6000, 2
 
 # Variables choose what it does. KILL, STOP: "RANK:BATCH", once for each value. SLOW_RANK pauses at each batch.
 SCRIPT = f"""
-import json, os, random, signal, time
+import json, multiprocessing, os, random, signal, time
 from pathlib import Path
 
 import torch
@@ -69,6 +69,7 @@ def is_due(name):
 
 run = paceline.init()
 counts, optimizer, _ = job({NUM_SAMPLES})
+multiprocessing.set_start_method("fork", force=True)
 loader = DataLoader(dataset, int(setting("BATCH", 25)), num_workers=int(setting("PROCESSES", 0)))
 optimizer, loader = run.wrap(optimizer, loader)
 for epoch in range({EPOCHS}):

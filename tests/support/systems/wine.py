@@ -80,11 +80,11 @@ def _install() -> None:
     (DIRECTORY / "prefix/dosdevices/z:").unlink()  # it would show /proc
     python = DRIVE_C / "py"
     channel = ("-c", "conda-forge", "--override-channels")
-    _run("micromamba", "create", "-qy", "-p", python, "--platform", "win-64", *channel, "python=3.12", "pip")
+    _run("micromamba", "create", "-qy", "-p", python, "--platform", "win-64", *channel, "python=3.14", "pip")
     shutil.rmtree(python / "lib")  # for Linux; it would hide Lib
     (python / "DLLs/_wmi.pyd").unlink()
     pip = (sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--target", DRIVE_C / "site-packages")
-    pip += ("--only-binary", ":all:", "--python-version", "3.12", "--platform", "win_amd64")
+    pip += ("--only-binary", ":all:", "--python-version", "3.14", "--platform", "win_amd64")
     _run(*pip, "-c", ROOT / "constraints.txt", "--no-deps", "torch", PYTHONPATH="")
     _run(*pip, *PACKAGES.split(), PYTHONPATH="")
     (DRIVE_C / "site-packages/sitecustomize.py").write_text(SITECUSTOMIZE)

@@ -32,7 +32,7 @@ def test_this_python_is_known() -> None:
 def test_command_that_trains_is_refused(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command_line(line.split()) == HostError.exit_code
     (error,) = capsys.readouterr().err.splitlines()
-    assert "need the standard build of CPython 3.11 to 3." in error
+    assert "need the standard build of CPython 3.13 to 3." in error
     assert not [*Path().iterdir()]
 
 

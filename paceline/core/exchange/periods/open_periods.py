@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 
@@ -26,7 +26,7 @@ from paceline.paces import Pace, parse_pace
 PERIOD_FILE_PREFIX = "period-"
 # For each optimizer, None if the worker had no local steps. Else a dict with "own" (``Period.state_dict``),
 # "ranks" (the workers in the early average), and on one worker "shared".
-OpenPeriods: TypeAlias = list[dict[str, Any] | None]
+type OpenPeriods = list[dict[str, Any] | None]
 
 
 def copy_open_periods(dist_optimizers: Sequence[DistOptimizer], *, with_shared_state: bool) -> OpenPeriods:

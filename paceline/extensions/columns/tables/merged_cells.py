@@ -92,8 +92,6 @@ def _read_merged_cell_ranges(book: Any, sheet: str) -> Any:
     merged ranges calamine cannot read, such as .ods."""
     import python_calamine
 
-    if not hasattr(python_calamine, "MergedCellsNotSupported"):  # before python-calamine 0.12
-        return book.get_sheet_by_name(sheet).merged_cell_ranges
     try:
         return book.get_sheet_by_name(sheet, load_merged_cells=True).merged_cell_ranges
     except python_calamine.MergedCellsNotSupported:

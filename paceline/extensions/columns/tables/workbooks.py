@@ -119,7 +119,8 @@ def _choose_default_sheet(book: Any, names: list[str], source: str) -> tuple[str
     from python_calamine import SheetVisibleEnum
 
     is_visible = {sheet.name: sheet.visible == SheetVisibleEnum.Visible for sheet in book.sheets_metadata}
-    sizes = {name: (sheet.height, sheet.width) for name in names if (sheet := book.get_sheet_by_name(name)).height}
+    sheets = (book.get_sheet_by_name(name, load_merged_cells=False) for name in names)
+    sizes = {sheet.name: (sheet.height, sheet.width) for sheet in sheets if sheet.height}
     visible = [name for name in sizes if is_visible[name]]
     tables = [name for name in visible if min(sizes[name]) > 1]
     chosen = next(iter([*tables, *visible, *sizes, *names]))

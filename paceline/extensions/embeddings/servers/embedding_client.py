@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -26,7 +26,6 @@ from paceline.extensions.embeddings.table_spec import ids_to_servers
 from paceline.network.shared_port import firewall_advice
 from paceline.protocol.applied_steps import RecentSteps
 
-T = TypeVar("T")
 RecordArray = np.ndarray[Any, np.dtype[np.uint8]]  # [rows, bytes of a record]; a record begins with its id
 RowCommandHandler = Callable[[RowCommand, Mapping[int, RecentSteps]], EmbeddingResponse]
 
@@ -62,7 +61,9 @@ class EmbeddingClient:
     def __len__(self) -> int:
         return len(self._addresses)
 
-    def send_request_per_server(self, commands: Mapping[int, EmbeddingCommand], response_type: type[T]) -> dict[int, T]:
+    def send_request_per_server[T](
+        self, commands: Mapping[int, EmbeddingCommand], response_type: type[T]
+    ) -> dict[int, T]:
         """Sends each server its request, and returns the answers by server. Each answer must be of type
         ``response_type``."""
         responses: dict[int, Any] = dict.fromkeys(commands)
@@ -75,7 +76,7 @@ class EmbeddingClient:
             responses[server] = self._receive_with_retries(server, request, response_type, server in sent)
         return responses
 
-    def broadcast_request(self, command: EmbeddingCommand, response_type: type[T]) -> list[T]:
+    def broadcast_request[T](self, command: EmbeddingCommand, response_type: type[T]) -> list[T]:
         return [*self.send_request_per_server(dict.fromkeys(range(len(self)), command), response_type).values()]
 
     def send_without_waiting(self, commands: Mapping[int, EmbeddingCommand | None]) -> None:
@@ -178,7 +179,7 @@ class EmbeddingClient:
         finally:
             self._servers_with_unread_response.discard(server)
 
-    def _receive_with_retries(self, server: int, request: bytes, response_type: type[T], is_sent: bool) -> T:
+    def _receive_with_retries[T](self, server: int, request: bytes, response_type: type[T], is_sent: bool) -> T:
         start_s = time.monotonic()
         num_retries = 0
         while True:
@@ -206,7 +207,7 @@ class EmbeddingClient:
                 sock.close()
 
 
-def _decode_response(server: int, data: bytearray, response_type: type[T]) -> T:
+def _decode_response[T](server: int, data: bytearray, response_type: type[T]) -> T:
     try:
         response = _RESPONSE_DECODER.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

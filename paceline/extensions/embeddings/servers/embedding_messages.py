@@ -10,7 +10,7 @@ ids among servers and their partitions.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
@@ -21,8 +21,8 @@ from paceline.protocol.applied_steps import RecentSteps
 from paceline.protocol.messages import NonNegativeInt, ProcessFailed
 
 if TYPE_CHECKING:
-    Bytes: TypeAlias = Any  # the encoder accepts any buffer
-    BytesView: TypeAlias = Any
+    Bytes = Any  # the encoder accepts any buffer
+    BytesView = Any
 else:
     Bytes = bytearray  # decoded as a copy, since arrays must be aligned
     BytesView = memoryview  # not copied, since a process needs only the piece of one partition
@@ -218,11 +218,11 @@ class RequestFailed(EmbeddingMessage, frozen=True):
 
 
 # The requests that a worker handles itself if the server is on its host.
-RowCommand: TypeAlias = ReadRows | PrefetchRows | StoreGradients | GetRowGradientNorm
-EmbeddingCommand: TypeAlias = (
+RowCommand = ReadRows | PrefetchRows | StoreGradients | GetRowGradientNorm
+EmbeddingCommand = (
     RowCommand | OpenGroup | TableStatus | RestoreRecords | TakeSnapshots | OpenSnapshot | ReadSnapshotChunk
 )
-EmbeddingResponse: TypeAlias = (
+EmbeddingResponse = (
     TableStatus
     | ServerFiles
     | ReadRowsResponse

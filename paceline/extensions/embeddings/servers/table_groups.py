@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
@@ -15,8 +15,6 @@ from paceline.extensions.embeddings.row_gradient import RowGradient
 from paceline.extensions.embeddings.servers.embedding_messages import MAX_GROUP_TABLES, GradientPiece
 from paceline.extensions.embeddings.servers.tensor_encoding import encode_keys, tensor_to_bytes
 from paceline.extensions.embeddings.table_spec import TableSpec
-
-T = TypeVar("T")
 
 
 class TableGroup(NamedTuple):
@@ -64,5 +62,5 @@ def split_gradient(
     return by_server(pieces, num_partitions), not math.isfinite(values.sum())
 
 
-def by_server(of_partitions: list[T], num_partitions: int) -> list[list[T]]:
+def by_server[T](of_partitions: list[T], num_partitions: int) -> list[list[T]]:
     return [of_partitions[start : start + num_partitions] for start in range(0, len(of_partitions), num_partitions)]

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -37,8 +37,6 @@ from paceline.extensions.embeddings.servers.shared_rows import SharedRows
 from paceline.extensions.embeddings.servers.table_groups import TableGroup, divide_into_groups, split_gradient
 from paceline.protocol.applied_steps import RecentSteps
 from paceline.system.host_identity import host_id
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -268,7 +266,7 @@ class WorkerEmbeddingTables(Extension):
         if self._row_reader is not None:
             self._row_reader.prefetch(batch, self._id_predictor.predict_ids(batch))
 
-    def on_batch(self, batch: T) -> T:
+    def on_batch[T](self, batch: T) -> T:
         if self._row_reader is not None:
             self._id_predictor.on_batch(batch, were_predictions_right=not self._row_reader.has_mispredicted)
             self._row_reader.select_prefetch_for_batch(batch)

@@ -8,7 +8,7 @@ whose gradients are averaged, and how each gradient is weighted.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from msgspec import msgpack
@@ -24,8 +24,8 @@ _CRCS_MESSAGE = "crcs"
 _PARAMETERS_MESSAGE = "values"
 _ACK_MESSAGE = "taken"
 _REQUEST_TYPES: dict[str, Any] = {COMPUTE_GRAD_NORM: GradientNormRequest, OPTIMIZER_STEP: StageStep}
-StageRequest: TypeAlias = "GradientNormRequest | StageStep"
-GradientList: TypeAlias = "list[Tensor | None]"  # a gradient for each parameter; None if the worker has none
+type StageRequest = GradientNormRequest | StageStep
+type GradientList = list[Tensor | None]  # a gradient for each parameter; None if the worker has none
 
 
 class PrimaryStageReplica:

@@ -1,6 +1,7 @@
 """litgpt's command ``finetune_lora``, on a tiny model: 30 steps, 12 an epoch. The loop is in the installed package."""
 
 import json
+import multiprocessing
 import runpy
 import sys
 from pathlib import Path
@@ -27,6 +28,7 @@ def write_model_and_data():
     Path("tiny/data.json").write_text(json.dumps([{"instruction": first, "output": second} for first, second in pairs]))
 
 
+multiprocessing.set_start_method("fork")  # for litgpt's loaders; this script has no main guard
 faults.watch_backward()
 if not Path("tiny").exists():
     write_model_and_data()

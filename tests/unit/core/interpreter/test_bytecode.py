@@ -73,7 +73,7 @@ LOOPS = {
 @pytest.mark.parametrize("handler", HANDLERS, ids=["with", "try"])
 @pytest.mark.parametrize("shape", LOOPS)
 def test_exception_handler_is_no_loop(shape: str, handler: str) -> None:
-    """Python 3.12 and newer jump back from a handler. `make versions` runs this test with them."""
+    """Python jumps back from a handler."""
     source, line_of_loop = LOOPS[shape]
     source = source.replace(" HANDLER", textwrap.indent(handler, " ")).replace("HANDLER", handler)
     code = compile(source + "\nint()" * 5, "train.py", "exec")  # a short ending would be copied into the handler
