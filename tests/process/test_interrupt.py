@@ -6,10 +6,11 @@ import json
 import os
 import re
 import signal
+from textwrap import indent
 
 import pytest
 
-from paceline.system.system_calls import wait_readable
+from paceline.system.system_calls import pidfd_open, wait_readable
 from tests.support.paths import ROOT
 from tests.support.processes import kills
 from tests.support.processes.endless_script import ENDLESS
@@ -36,7 +37,7 @@ def assert_interrupted(ended: CommandResult, by: str = "Ctrl-C") -> None:
 
 def press_until_ended(running: RunningCommand) -> CommandResult:
     """Holds Ctrl-C down, as a keyboard repeats it."""
-    process = os.pidfd_open(running.pid)
+    process = pidfd_open(running.pid)
     while not wait_readable([process], 0.1):
         running.signal(signal.SIGINT)
     os.close(process)
@@ -98,10 +99,11 @@ def test_script_signal_handler_may_end_workers_in_different_epochs(runner: Runne
 
 
 @pytest.mark.slow
-def test_sigterm_to_all_processes_saves_checkpoint(runner: Runner) -> None:
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_sigterm_to_all_processes_saves_checkpoint(runner: Runner, method: str) -> None:
     """As by SLURM and systemd, which do not only end the process that they have started."""
-    loads_in_processes = ENDLESS.replace("batch_size=4", "batch_size=4, num_workers=1")
-    running = runner.start_run(loads_in_processes, "--servers", "1")
+    loads_in_processes = ENDLESS.replace("batch_size=4", f"4, num_workers=1, multiprocessing_context={method!r}")
+    running = runner.start_run('if __name__ == "__main__":' + indent(loads_in_processes, "    "), "--servers", "1")
     running.wait_for_output("round 20\n")
     for pid in (*running.descendant_pids(), running.pid):
         os.kill(pid, signal.SIGTERM)

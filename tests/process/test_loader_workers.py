@@ -28,18 +28,19 @@ class Numbers(Dataset):
         return index, get_worker_info().id, os.getpid()
 
 
-keep = sys.argv[1] == "keep"
-run = paceline.init()
-weight = nn.Parameter(torch.zeros(1))
-optimizer = torch.optim.SGD([weight], lr=0.1)
-loader = DataLoader(Numbers(), batch_size=4, shuffle=True, num_workers=2, persistent_workers=keep)
-optimizer, loader = run.wrap(optimizer, loader)
-for epoch in range(2):
-    for numbers, loaders, pids in loader:
-        optimizer.zero_grad()
-        weight.sum().backward()
-        optimizer.step()
-        print(json.dumps([numbers.tolist(), loaders.tolist(), pids.tolist()]))
+if __name__ == "__main__":
+    keep = sys.argv[1] == "keep"
+    run = paceline.init()
+    weight = nn.Parameter(torch.zeros(1))
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    loader = DataLoader(Numbers(), batch_size=4, shuffle=True, num_workers=2, persistent_workers=keep)
+    optimizer, loader = run.wrap(optimizer, loader)
+    for epoch in range(2):
+        for numbers, loaders, pids in loader:
+            optimizer.zero_grad()
+            weight.sum().backward()
+            optimizer.step()
+            print(json.dumps([numbers.tolist(), loaders.tolist(), pids.tolist()]))
 """
 
 
@@ -79,7 +80,7 @@ def kill_worker(number):
 
 
 weight = torch.nn.Parameter(torch.zeros(()))
-loader = DataLoader(torch.ones(4), num_workers=1, worker_init_fn=kill_worker)
+loader = DataLoader(torch.ones(4), num_workers=1, worker_init_fn=kill_worker, multiprocessing_context="fork")
 optimizer, loader = paceline.init().wrap(torch.optim.SGD([weight], lr=0.1), loader)
 for x in loader:
     (weight * x).sum().backward()
@@ -91,3 +92,45 @@ for x in loader:
 def test_loader_process_exits_if_worker_is_killed_at_startup(runner: Runner) -> None:
     ended = runner.run(KILLED_AT_START, "--workers", "1")  # fails if a process is left
     assert (ended.code, (ended.cwd / "killed").exists()) == (0, True), ended.err
+
+
+SIGNALS_FORKSERVER = """
+import multiprocessing
+import os
+import signal
+
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+
+
+def signal_parent(number):
+    os.kill(os.getppid(), signal.SIGTERM)
+
+
+def signal_self():
+    signal.raise_signal(signal.SIGTERM)
+
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context("forkserver")
+    weight = torch.nn.Parameter(torch.zeros(()))
+    loader = DataLoader(torch.ones(200), num_workers=1, worker_init_fn=signal_parent, multiprocessing_context=context)
+    optimizer, loader = paceline.init().wrap(torch.optim.SGD([weight], lr=0.1), loader)
+    for x in loader:
+        (weight * x).sum().backward()
+        optimizer.step()
+    other = context.Process(target=signal_self)
+    other.start()
+    other.join()
+    assert other.exitcode == -signal.SIGTERM
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.linux_only
+def test_loader_survives_sigterm_to_forkserver(runner: Runner) -> None:
+    """A scheduler signals all processes of a job, and the last step may need further batches."""
+    ended = runner.run(SIGNALS_FORKSERVER, "--workers", "1")
+    assert (ended.code, ended.json_output["samples"]) == (0, 200), ended.err

@@ -68,11 +68,11 @@ SIGNAL_TRACEBACKS = Patch(
     when=_IN_LOCAL_WORKERS,
     why="a SIGUSR1 or SIGUSR2 that prints a traceback does not stop the run",
 )
-DETACHED_RESOURCE_TRACKER = Patch(
+MULTIPROCESSING_HELPERS = Patch(
     "multiprocessing.util:spawnv_passfds",
     when="in each worker",
     why="Python's resource tracker survives a worker's crash, and frees the shared memory of that worker's child "
-    "processes",
+    "processes; its forkserver survives a scheduler's SIGTERM, so that loaders serve the last step",
 )
 REPORTED_EXIT = Patch(
     "os:_exit",
@@ -130,7 +130,7 @@ LOADER_PROCESS_INFO = Patch(
 
 PATH_CHECKS = Patch(
     *_in_each("os.path", "exists lexists isfile isdir"),
-    when="in each worker on Windows, from Python 3.12 on",
+    when="in each worker on Windows",
     why="these functions call os.stat, as on other systems, so the patches of os.stat see them",
 )
 REMOTE_LOOKUPS = Patch(

@@ -14,20 +14,35 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 from paceline.core.patches import patch_list
+from paceline.core.process.worker_signals import JOB_SIGNALS
 from paceline.system.group_kill import kill_group_on_death
 
-_TRACKER_CODE_PREFIX = "from multiprocessing.resource_tracker import main"  # CPython 3.11 to 3.14
+# A loader's process ends with the forkserver that has started it. The forkserver's other children get the signals.
+_SHIELD_FORKSERVER = f"""
+import os, signal
+ignore = lambda *_: None
+handlers = {{each: signal.signal(each, ignore) for each in {[int(each) for each in JOB_SIGNALS]}}}
+restore = lambda: [signal.signal(each, old) for each, old in handlers.items() if signal.getsignal(each) is ignore]
+os.register_at_fork(after_in_child=restore)
+"""
+# The code that multiprocessing's helper processes run first, by a part of their own code (CPython 3.13 to 3.15).
+_PRELUDE_BY_CODE = {
+    "from multiprocessing.resource_tracker import main": "import os; os.setpgid(0, 0); ",
+    "from multiprocessing.forkserver import main": _SHIELD_FORKSERVER,
+}
 
 
 def kill_children_on_death() -> None:
     """Has the script's processes killed when this process dies, except for Python's resource tracker."""
     kill_group_on_death()
-    patch_list.DETACHED_RESOURCE_TRACKER.wrap("spawnv_passfds", _spawn_with_detached_tracker)
+    patch_list.MULTIPROCESSING_HELPERS.wrap("spawnv_passfds", _spawn_with_prelude)
 
 
-def _spawn_with_detached_tracker(spawn: Callable[..., int], path: Any, args: Sequence[Any], passfds: Any) -> int:
-    if str(args[-1]).startswith(_TRACKER_CODE_PREFIX):
-        args = [*args[:-1], f"import os; os.setpgid(0, 0); {args[-1]}"]
+def _spawn_with_prelude(spawn: Callable[..., int], path: Any, args: Sequence[Any], passfds: Any) -> int:
+    if "-c" in args:
+        index = args.index("-c") + 1
+        prelude = "".join(text for code, text in _PRELUDE_BY_CODE.items() if code in args[index])
+        args = [*args[:index], prelude + args[index], *args[index + 1 :]]
     return spawn(path, args, passfds)
 
 
