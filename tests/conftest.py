@@ -1,5 +1,6 @@
 """What every test starts from: one thread a process, no screen, and nothing of the caller's environment."""
 
+import atexit
 import gc
 import os
 import re
@@ -76,6 +77,7 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.freeze()
+        atexit.register(gc.unfreeze)  # or Triton reports the frozen objects as leaks
         gc.enable()
 
 

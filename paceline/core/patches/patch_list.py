@@ -41,6 +41,11 @@ OUTPUT_TO_LOG = Patch(
     when="in each process that the launcher forks",
     why="the output goes to the process's log, and a full disk does not end the run",
 )
+LAST_ERROR_OUTPUT = Patch(
+    "sys:stderr",
+    when="in each process that an agent forks, while it exits",
+    why="Python's last messages reach the log, and the leak reports of native libraries do not",
+)
 SILENCED_OUTPUT = Patch(
     "sys:stdout",
     when="if a restarted script replays steps, or a script's loop continues after training has ended",

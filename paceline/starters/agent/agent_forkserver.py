@@ -11,6 +11,7 @@ memory.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib
 import os
@@ -27,6 +28,7 @@ import msgspec
 
 from paceline.config.forwarded_variables import EncodedVariables, environment_with
 from paceline.core.launcher.forkserver import open_child_exit_pipe, preload_modules
+from paceline.core.patches import patch_list
 from paceline.starters.agent.early_imports import run_early_imports
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.system import allocator
@@ -158,9 +160,17 @@ def main(parent_pid: int, requests_fd: int) -> None:
         os.dup2(source, target)
     os.close(config_fd)
     os.close(output_fd)
+    atexit.register(_drop_native_error_output)
     if import_error is not None and "torch" not in sys.modules:  # a second import of torch would hide the cause
         raise import_error
     importlib.import_module(module).main(server_pid, *descriptors)
+
+
+def _drop_native_error_output() -> None:
+    """Triton's bindings report frozen objects as leaks when Python ends. Those lines would bury the script's error."""
+    stream = os.fdopen(os.dup(2), "w", buffering=1, encoding="utf-8", errors="backslashreplace")
+    patch_list.LAST_ERROR_OUTPUT.replace("stderr", stream)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
 
 
 def _import_ahead(modules: Sequence[str], early_imports: Sequence[str]) -> Exception | None:
@@ -200,7 +210,7 @@ def _serve_until_forked(requests: socket.socket) -> tuple[str, list[int]]:
             status = socket.socket(fileno=descriptors.pop(0))
             if not (pid := os.fork()):
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                signal.set_wakeup_fd(-1)  # since Python 3.12, asyncio may have reset the descriptor already
+                signal.set_wakeup_fd(-1)  # asyncio may have reset the descriptor already
                 os.close(wakeup_fd)
                 for sock in (status, *status_by_pid.values()):
                     sock.close()
