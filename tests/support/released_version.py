@@ -25,6 +25,13 @@ COMMITS = {
     "0.7.0": "1ddec089",
     "0.8.0": "977233c5",
 }
+# What lets the releases run with today's Python and torch. No replacement changes a stored format.
+_REPLACEMENTS = {
+    '_in_each("torch torch.jit", ': '_in_each("torch", ',  # torch 2.16 has no TorchScript
+    '("jit.load", "f"), ': "",
+    '("jit.save", "f"), ': "",
+    '"BACKWARD" in each.opname': 'each.opname == "JUMP_BACKWARD"',  # an exception handler's jump closes no loop
+}
 
 
 @pytest.fixture(scope="session")
@@ -39,6 +46,10 @@ def extract_commit(commit: str, directory: Path, test_files: str = "tests/suppor
     if archive.returncode:
         pytest.skip(f"this checkout lacks the commit {commit}; a shallow clone needs git fetch --unshallow")
     subprocess.run(["tar", "x", "-C", directory], input=archive.stdout, check=True)
+    for path in (directory / "paceline").rglob("*.py"):
+        for old, new in _REPLACEMENTS.items():
+            if old in (source := path.read_text()):
+                path.write_text(source.replace(old, new))
     command = [sys.executable, "-c", "import paceline; print(paceline.__file__)"]
     imported = subprocess.check_output(command, cwd=directory.parent, env={"PYTHONPATH": str(directory)}, text=True)
     assert Path(imported.strip()).is_relative_to(directory)

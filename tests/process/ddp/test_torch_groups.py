@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import sys
 
 import pytest
 
@@ -70,7 +69,6 @@ def test_step_limit_and_resume_matches_torchrun(num_steps: str, runner: Runner, 
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="0.7.0 mistakes a handler in torch for a loop, and cannot save")
 def test_sharded_run_of_version_0_7_resumes(
     runner: Runner, oracle: Oracle, release: Release, monkeypatch: pytest.MonkeyPatch
 ) -> None:
