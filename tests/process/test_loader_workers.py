@@ -131,6 +131,6 @@ if __name__ == "__main__":
 @pytest.mark.slow
 @pytest.mark.linux_only
 def test_loader_survives_sigterm_to_forkserver(runner: Runner) -> None:
-    """A scheduler signals all processes of a job, and the last step may need further batches."""
+    """SLURM sends SIGTERM to every process of a job. The loader must still deliver the batches of the last step."""
     ended = runner.run(SIGNALS_FORKSERVER, "--workers", "1")
     assert (ended.code, ended.json_output["samples"]) == (0, 200), ended.err

@@ -25,7 +25,7 @@ COMMITS = {
     "0.7.0": "1ddec089",
     "0.8.0": "977233c5",
 }
-# What lets the releases run with today's Python and torch. No replacement changes a stored format.
+# Source patches that let old releases run with the current Python and torch. None changes a stored format.
 _REPLACEMENTS = {
     '_in_each("torch torch.jit", ': '_in_each("torch", ',  # torch 2.16 has no TorchScript
     '("jit.load", "f"), ': "",

@@ -77,7 +77,7 @@ MULTIPROCESSING_HELPERS = Patch(
     "multiprocessing.util:spawnv_passfds",
     when="in each worker",
     why="Python's resource tracker survives a worker's crash, and frees the shared memory of that worker's child "
-    "processes; its forkserver survives a scheduler's SIGTERM, so that loaders serve the last step",
+    "processes. multiprocessing's forkserver ignores SIGTERM, so DataLoader workers stay alive for the last step",
 )
 REPORTED_EXIT = Patch(
     "os:_exit",

@@ -1,4 +1,4 @@
-"""Lets the patches of ``os.stat`` see ``os.path.exists`` and its relatives, which Python has in C on Windows."""
+"""Makes ``os.path.exists`` and similar checks call the patched ``os.stat``. On Windows, their C versions bypass it."""
 
 from __future__ import annotations
 

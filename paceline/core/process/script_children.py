@@ -17,32 +17,34 @@ from paceline.core.patches import patch_list
 from paceline.core.process.worker_signals import JOB_SIGNALS
 from paceline.system.group_kill import kill_group_on_death
 
-# A loader's process ends with the forkserver that has started it. The forkserver's other children get the signals.
-_SHIELD_FORKSERVER = f"""
+# DataLoader workers exit if multiprocessing's forkserver dies, so it must ignore SIGTERM and the other job signals.
+# Each process that it forks gets the original handlers back.
+_IGNORE_JOB_SIGNALS = f"""
 import os, signal
 ignore = lambda *_: None
 handlers = {{each: signal.signal(each, ignore) for each in {[int(each) for each in JOB_SIGNALS]}}}
 restore = lambda: [signal.signal(each, old) for each, old in handlers.items() if signal.getsignal(each) is ignore]
 os.register_at_fork(after_in_child=restore)
 """
-# The code that multiprocessing's helper processes run first, by a part of their own code (CPython 3.13 to 3.15).
-_PRELUDE_BY_CODE = {
+# multiprocessing starts its helpers with ``python -c CODE``. Each key identifies a helper by a substring of CODE
+# (CPython 3.13 to 3.15), and the value is prepended to CODE.
+_SETUP_CODE_BY_HELPER = {
     "from multiprocessing.resource_tracker import main": "import os; os.setpgid(0, 0); ",
-    "from multiprocessing.forkserver import main": _SHIELD_FORKSERVER,
+    "from multiprocessing.forkserver import main": _IGNORE_JOB_SIGNALS,
 }
 
 
 def kill_children_on_death() -> None:
     """Has the script's processes killed when this process dies, except for Python's resource tracker."""
     kill_group_on_death()
-    patch_list.MULTIPROCESSING_HELPERS.wrap("spawnv_passfds", _spawn_with_prelude)
+    patch_list.MULTIPROCESSING_HELPERS.wrap("spawnv_passfds", _spawn_with_setup_code)
 
 
-def _spawn_with_prelude(spawn: Callable[..., int], path: Any, args: Sequence[Any], passfds: Any) -> int:
+def _spawn_with_setup_code(spawn: Callable[..., int], path: Any, args: Sequence[Any], passfds: Any) -> int:
     if "-c" in args:
         index = args.index("-c") + 1
-        prelude = "".join(text for code, text in _PRELUDE_BY_CODE.items() if code in args[index])
-        args = [*args[:index], prelude + args[index], *args[index + 1 :]]
+        setup = "".join(text for code, text in _SETUP_CODE_BY_HELPER.items() if code in args[index])
+        args = [*args[:index], setup + args[index], *args[index + 1 :]]
     return spawn(path, args, passfds)
 
 

@@ -160,14 +160,15 @@ def main(parent_pid: int, requests_fd: int) -> None:
         os.dup2(source, target)
     os.close(config_fd)
     os.close(output_fd)
-    atexit.register(_drop_native_error_output)
+    atexit.register(_silence_native_stderr)
     if import_error is not None and "torch" not in sys.modules:  # a second import of torch would hide the cause
         raise import_error
     importlib.import_module(module).main(server_pid, *descriptors)
 
 
-def _drop_native_error_output() -> None:
-    """Triton's bindings report frozen objects as leaks when Python ends. Those lines would bury the script's error."""
+def _silence_native_stderr() -> None:
+    """Points file descriptor 2 at /dev/null, and keeps ``sys.stderr`` working. After ``gc.freeze()``, Triton prints a
+    long leak report at interpreter shutdown, which would push the script's error out of the log's last lines."""
     stream = os.fdopen(os.dup(2), "w", buffering=1, encoding="utf-8", errors="backslashreplace")
     patch_list.LAST_ERROR_OUTPUT.replace("stderr", stream)
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)

@@ -73,7 +73,7 @@ LOOPS = {
 @pytest.mark.parametrize("handler", HANDLERS, ids=["with", "try"])
 @pytest.mark.parametrize("shape", LOOPS)
 def test_exception_handler_is_no_loop(shape: str, handler: str) -> None:
-    """Python jumps back from a handler."""
+    """An exception handler ends with a backward jump, which is not a loop."""
     source, line_of_loop = LOOPS[shape]
     source = source.replace(" HANDLER", textwrap.indent(handler, " ")).replace("HANDLER", handler)
     code = compile(source + "\nint()" * 5, "train.py", "exec")  # a short ending would be copied into the handler
