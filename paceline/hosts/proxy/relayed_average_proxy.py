@@ -34,6 +34,11 @@ class AverageRelay:
         if self._route.update_codec is not None and self._route.param_placement != mirror_messages.COORDINATOR_MEMORY:
             self._pusher.relayed_steps = range(step + 1, step + 1 + compressed_updates.MAX_PERIODS)
 
+    def on_exact_parameters_sent(self, step: int) -> None:
+        """Plain averages have no state, so they can also be relayed to a worker that has not repeated ``step``."""
+        if self._route.update_codec is not None:
+            self._pusher.relayed_steps = range(step + 1, self._pusher.relayed_steps.stop)
+
     def on_state_lost(self) -> None:
         self._pusher.relayed_steps = range(0)
         self._pending_request = None

@@ -23,6 +23,8 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.errors import HostError
 from paceline.hosts.allreduce import compressed_updates, peers
 from paceline.hosts.links.worker_link import ProxyChannel
+from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
+from paceline.hosts.proxy.remote_parameters_proxy import ProxyParameterSender
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
 from paceline.network import block_checksums, tensor_inbox
@@ -179,6 +181,32 @@ def test_last_step_is_whole_at_every_moment(
     assert training.saved[-1].step >= NUM_STEPS - 2
     for saved in training.saved:
         training.assert_exact(saved, tolerance=1e-3 * (codec != "none" and "nesterov" in pace))
+
+
+@pytest.mark.parametrize("pace", ["overlap:2:1", "local:2"])
+def test_last_average_is_exact_if_standby_misses_host_step(
+    training: Training, monkeypatch: pytest.MonkeyPatch, pace: str
+) -> None:
+    """Another host leaves the all-reduce before the standby's proxy answers the first step after the cut."""
+    leave, check = GradientRoute.leave_allreduce, ProxyParameterSender.leave_mirror_if_stale
+    has_left = threading.Event()
+
+    def leave_and_tell(self: Any) -> None:
+        leave(self)
+        has_left.set()
+
+    def check_late(self: Any) -> None:
+        if self._context.rank == 1 and self._dist_optimizer.step == CUT_STEP // 2 + 1:
+            has_left.wait()
+        check(self)
+
+    monkeypatch.setattr(GradientRoute, "leave_allreduce", leave_and_tell)
+    monkeypatch.setattr(ProxyParameterSender, "leave_mirror_if_stale", check_late)
+    save_at_every_moment(training, monkeypatch)
+    training.run(SHARED_HOST, pace, "int8")
+    assert training.saved[-1].step >= NUM_STEPS - 2
+    for saved in training.saved:
+        training.assert_exact(saved)
 
 
 @pytest.mark.parametrize("codec", ["none", "int8"])
