@@ -245,9 +245,9 @@ def test_padding_row_is_zero_after_each_worker_has_filled_the_table() -> None:
                 nn.init.ones_(table.weight)
                 table.weight.data[0] = 0
             run.barrier()
-        return f"{table.weight.data[0, 0]:.1f} {table.weight.data[1]}"
+        return f"{table.weight.data[0, 0]:.1f} {table.weight.data[1].tolist()}"
 
-    assert run_job(body, workers=2) == ["0.0 tensor([1.])"] * 2
+    assert run_job(body, workers=2) == ["0.0 [1.0]"] * 2
 
 
 def test_edit_by_one_worker_reaches_all() -> None:

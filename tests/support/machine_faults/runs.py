@@ -158,6 +158,8 @@ class FaultyRun:
             self._join(machine) if machine else self._resume()
         elif self._members == {0}:
             self._resume()
+        elif self._members == {machine}:
+            self._type("paceline resume", machine)
         elif machine == 0 or not self._poll(lambda: self._list_processes({machine}), 15):
             self._type("paceline attach", machine)
 
