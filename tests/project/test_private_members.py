@@ -19,6 +19,7 @@ TORCH_NAMES = {
     *("_num_yielded", "_workers"),  # of a loader's iterator
     *("_devices", "_schedulers"),  # of gloo's options, and of SequentialLR
     "_models",  # of Accelerate's Accelerator
+    "_shapes",  # of FSDP's flat parameter
 }
 LOADER_SLOT = "_paceline"  # private only to the script, whose loader carries it
 

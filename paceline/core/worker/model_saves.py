@@ -26,6 +26,7 @@ _NUM_SAMPLED_VALUES = 4096  # of each tensor
 _DTYPE_BY_CODE = {code: getattr(torch, name, None) for name, (code, _) in DTYPES.items()}
 _COMPARED_DTYPES = (torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64)
 _saved_ids = set[int]()  # of parameters
+_saved_sizes = list[int]()  # the number of values in each save
 _list_parameters: Callable[[], Iterable[Any]] = list
 
 
@@ -38,6 +39,12 @@ def watch_saves(list_parameters: Callable[[], Iterable[Any]]) -> None:
 
 def forget_saves() -> None:
     _saved_ids.clear()
+    _saved_sizes.clear()
+
+
+def count_saved_values() -> int:
+    """Returns how many values of any tensors the script has saved since the last ``forget_saves``."""
+    return sum(_saved_sizes)
 
 
 def record_saved(parameters: Iterable[Tensor]) -> None:
@@ -72,6 +79,8 @@ def _serialize_file(serialize: Callable[..., None], tensor_dict: Mapping[str, An
 
 def _record_copies(tensors: Iterable[Tensor]) -> None:
     """Records the parameters whose values are among the tensors."""
+    tensors = [*tensors]
+    _saved_sizes.append(sum(each.numel() for each in tensors))
     unsaved = _list_unsaved()
     shapes = {each.shape for each in unsaved}
     saved = [each for each in tensors if each.shape in shapes]

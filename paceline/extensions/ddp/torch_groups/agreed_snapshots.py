@@ -39,11 +39,11 @@ class AgreedSnapshotter(ScriptSnapshotter):
         self, barrier: StoreBarrier, loaders: LoaderTracker, max_bytes: int, show_notice: Callable[[str, str], None]
     ) -> None:
         self.optimizers = list[ScriptOptimizer]()
-        self._trained_models = list[nn.Module]()
+        self.trained_models = list[nn.Module]()
         self.replicated_models = list[nn.Module]()  # the trained models, if all ranks had the same at the last snapshot
         self._attributes_by_name = dict[str, object]()  # of each optimizer
         self._barrier = barrier
-        super().__init__(self._trained_models, {}, self.optimizers, loaders, max_bytes, show_notice)
+        super().__init__(self.trained_models, {}, self.optimizers, loaders, max_bytes, show_notice)
 
     def add_optimizer(self, optimizer: optim.Optimizer) -> bool:
         """Returns True if the optimizer is new."""
@@ -53,7 +53,7 @@ class AgreedSnapshotter(ScriptSnapshotter):
         self.optimizers.append(ScriptOptimizer(optimizer))
         known = {id(parameter) for model in self._models for parameter in model.parameters()}
         if missing := [each for each in self.optimizers[-1].parameters if id(each) not in known]:
-            self._trained_models += find_outermost_modules(missing)
+            self.trained_models += find_outermost_modules(missing)
         return True
 
     def take(self, num_calls: tuple[int, int], step_kind: tuple[int, ...]) -> ScriptSnapshot:
@@ -70,7 +70,7 @@ class AgreedSnapshotter(ScriptSnapshotter):
         ranks = [msgspec.json.decode(text, type=_RankPosition) for text in texts]
         if ranks:
             is_replicated = own.weights_hash is not None and {each.weights_hash for each in ranks} == {own.weights_hash}
-            self.replicated_models = self._trained_models if is_replicated else []
+            self.replicated_models = self.trained_models if is_replicated else []
         self.unsaved_names = [each.unsaved_names for each in ranks if each.unsaved_names]
         self.unsaved_names += ["the state of a rank that does not answer"] * (not ranks)
         return msgspec.structs.replace(
@@ -81,7 +81,7 @@ class AgreedSnapshotter(ScriptSnapshotter):
         )
 
     def _hash_weights(self) -> int | None:
-        models = nn.ModuleList(self._trained_models)
+        models = nn.ModuleList(self.trained_models)
         is_flattened = any("_fsdp_wrapped_module" in each._modules for each in models.modules())
         if is_flattened or not all(
             is_plain_dense(each) and not has_freed_storage(each) for each in models.parameters()

@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn, optim
 
+from paceline.core.checkpoint.checkpoint_schedule import keeps_last_state
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker import model_saves
 from paceline.core.worker.runtime import WorkerRuntime
-from paceline.errors import ConfigError, WorkersLost, format_names, format_warning
+from paceline.errors import ConfigError, HostError, WorkersLost, format_names, format_warning
 from paceline.extensions.ddp.ddp_worker import DdpWorker, WrapOptimizerFn
 from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
 from paceline.extensions.ddp.torch_groups.agreed_snapshots import AgreedSnapshotter
@@ -33,6 +34,8 @@ from paceline.extensions.ddp.torch_groups.group_store import (
 )
 from paceline.extensions.ddp.torch_groups.local_shards import local_shard, read_shards, write_shards
 from paceline.extensions.ddp.torch_groups.loss_factor import find_loss_factor
+from paceline.extensions.ddp.torch_groups.model_shards import Shard, list_shards
+from paceline.extensions.ddp.torch_groups.shard_gathering import ShardGatherer
 from paceline.extensions.ddp.torch_groups.store_barrier import StoreBarrier
 from paceline.extensions.ddp.unknown_updates import trains_nothing
 from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
@@ -63,6 +66,8 @@ class TorchGroupWorker(DdpWorker):
         max_bytes = self.job.save_variables << 20
         self._snapshotter = AgreedSnapshotter(self._barrier, self._loaders, max_bytes, runtime.show_notice)
         self._snapshotter.closure_results.append(self.closure_result)
+        self._parameters_in_step = list[tuple[str, Tensor]]()
+        self._gatherer = ShardGatherer(store, self.rank, self.job.workers, self._list_unsaved_shards)
         self._clock = nn.Parameter(torch.zeros(1, dtype=torch.float32, device="cpu"))
         self._are_gradients_averaged = True  # the clock's are the same on all ranks
         self._is_in_clock_step = False
@@ -81,10 +86,12 @@ class TorchGroupWorker(DdpWorker):
         try:
             yield
         except (KeyboardInterrupt, SystemExit) as request:
+            self._end_script(should_offer_shards=isinstance(request, SystemExit))
             if not getattr(request, "code", None):
                 self._barrier.close()
             raise
         except Exception as error:
+            self._end_script(should_offer_shards=not is_connection_error(error))
             if not is_connection_error(error):
                 raise
             if self._lockstep.is_stop_requested:
@@ -92,6 +99,7 @@ class TorchGroupWorker(DdpWorker):
             time.sleep(_CAUSE_DELAY_S)
             what = f"worker {self.rank} has lost its connection to another rank"
             raise WorkersLost(what, why=str(error).partition("\n")[0]) from error
+        self._end_script(should_offer_shards=True)
         self._barrier.close()
 
     # --- forward and backward ---
@@ -151,6 +159,7 @@ class TorchGroupWorker(DdpWorker):
             self._exit_at_limit()
         if not self._barrier.is_broken and self._snapshotter.add_optimizer(optimizer):
             self._num_registrations += 1
+            self._parameters_in_step = [*_join_models(self._snapshotter.trained_models).named_parameters()]
             if not self.log.num_steps:
                 shards = map(local_shard, self._snapshotter.optimizers[-1].parameters)
                 self._check_initial_weights("the first step's weights", [*filter(is_plain_dense, shards)])
@@ -258,21 +267,54 @@ class TorchGroupWorker(DdpWorker):
 
     # --- the end ---
 
+    def _end_script(self, *, should_offer_shards: bool) -> None:
+        self._gatherer.on_script_end(should_offer=should_offer_shards and self._must_gather_model)
+
     def finish(self) -> None:
-        self._register_models_to_keep()
-        super().finish()
+        with self._register_model_to_keep(may_gather=self.rank == 0 and not self._has_saved_model()):
+            super().finish()
 
-    def save_after_error(self, error: BaseException) -> None:
-        self._register_models_to_keep()
-        super().save_after_error(error)
+    def _save_weights_after_error(self) -> None:
+        with self._register_model_to_keep(may_gather=True):
+            super()._save_weights_after_error()
 
-    def _register_models_to_keep(self) -> None:
-        """Gives the run the models for its last weights. Any earlier, checkpoints would have them twice."""
-        models = [*map(_unwrap, self._snapshotter.replicated_models)]
-        self.runtime.script_state.models = [nn.ModuleList(models)] if len(models) > 1 else models
+    @contextmanager
+    def _register_model_to_keep(self, *, may_gather: bool) -> Iterator[None]:
+        """Gives the run the model for its last weights. Any earlier, checkpoints would have it twice."""
+        with ExitStack() as gathering:
+            model = _join_models(self._snapshotter.replicated_models)
+            try:
+                if may_gather and self._must_gather_model:
+                    model._buffers.update(gathering.enter_context(self._gatherer.gather()))
+            except HostError as error:
+                self.runtime.show_notice(format_warning("the last weights were not saved", why=error.what), SHOW_ONCE)
+            self.runtime.script_state.models = [model]
+            yield
+
+    @property
+    def _must_gather_model(self) -> bool:
+        is_sharded = bool(self._parameters_in_step) and not self._snapshotter.replicated_models
+        has_trained = self._num_real_steps > 0 and not self.log.is_replaying
+        return is_sharded and has_trained and keeps_last_state(self.job) and not self._lockstep.is_stop_requested
+
+    def _list_unsaved_shards(self) -> list[Shard]:
+        if self._has_saved_model():
+            return []
+        return list_shards(_join_models(self._snapshotter.trained_models), self._parameters_in_step)
+
+    def _has_saved_model(self) -> bool:
+        """A script may save its shards, or the whole model in their place. So only the number of values is compared."""
+        if self._snapshotter.replicated_models:
+            return super()._has_saved_model()
+        trained = (local_shard(each) for _, each in self._parameters_in_step if each.requires_grad)
+        return model_saves.count_saved_values() >= max(sum(each.numel() for each in trained), 1)
 
     def _list_model_parameters(self) -> list[nn.Parameter]:
         return [parameter for model in self._snapshotter.replicated_models for parameter in model.parameters()]
+
+
+def _join_models(models: list[nn.Module]) -> nn.Module:
+    return _unwrap(models[0]) if len(models) == 1 else nn.ModuleList(map(_unwrap, models))
 
 
 def _unwrap(model: nn.Module) -> nn.Module:
