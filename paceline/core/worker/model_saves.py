@@ -43,7 +43,7 @@ def forget_saves() -> None:
 
 
 def count_saved_values() -> int:
-    """Returns how many values of any tensors the script has saved since the last ``forget_saves``."""
+    """Returns the total ``numel`` of the tensors that the script has saved since the last ``forget_saves``."""
     return sum(_saved_sizes)
 
 

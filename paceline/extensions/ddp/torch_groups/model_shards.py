@@ -1,4 +1,4 @@
-"""Finds where a rank's tensors lie in the whole model, and puts the tensors of all ranks together."""
+"""Lists a rank's shards with their offsets, and merges the shards of all ranks into a full state dict."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ type Shard = tuple[ShardInfo, Tensor]
 
 
 def list_shards(model: nn.Module, parameters: Iterable[tuple[str, Tensor]]) -> list[Shard]:
-    """Returns this rank's part of the model, without copies or collectives. ``parameters``: the model's during a step,
-    since FSDP replaces them for a forward pass."""
+    """Returns this rank's local shards, without copies or collectives. Pass the ``named_parameters()`` from an
+    optimizer step, since FSDP replaces them with unsharded copies during a forward pass."""
     shards = {info.name: (info, values) for info, values in _iter_flattened_shards(model)}
     for tensors, is_parameter in ((parameters, True), (model.named_buffers(), False)):
         for name, tensor in tensors:

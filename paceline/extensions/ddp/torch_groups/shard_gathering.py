@@ -32,7 +32,7 @@ _GATHERED_KEY = "shards/gathered"
 _MAX_BYTES_KEY = "shards/max-bytes"
 
 
-class _Offer(msgspec.Struct, frozen=True):
+class _ShardsHeader(msgspec.Struct, frozen=True):
     infos: list[ShardInfo] = []
     num_chunks: int = 0
     refusal: str = ""  # why the rank sends no shards
@@ -42,21 +42,21 @@ class ShardGatherer:
     """``list_unsaved_shards`` returns this rank's shards; none if its script has saved them."""
 
     def __init__(self, store: TCPStore, rank: int, size: int, list_unsaved_shards: Callable[[], list[Shard]]) -> None:
-        # A client of its own, since a wait in the script's thread blocks that thread's client.
+        # A separate connection: the main thread's may be blocked in ``store.wait``.
         self._store = TCPStore(store.host, store.port, timeout=_CHUNK_TIMEOUT)
         self._rank = rank
         self._size = size
         self._list_unsaved_shards = list_unsaved_shards
         self._has_script_ended = threading.Event()
-        self._should_offer = True
+        self._should_send = True
         if rank == 0:
             self._store.set(_MAX_BYTES_KEY, str(int(_MEMORY_SHARE * available_memory_bytes() / size)))
-        self._thread = threading.Thread(target=self._offer_when_needed, name="paceline-shards", daemon=True)
+        self._thread = threading.Thread(target=self._send_on_request_or_script_end, name="paceline-shards", daemon=True)
         self._thread.start()
 
-    def on_script_end(self, *, should_offer: bool) -> None:
-        """Waits until this rank's shards are in the store, if they are to be offered."""
-        self._should_offer = should_offer
+    def on_script_end(self, *, should_send: bool) -> None:
+        """Stops the background thread. With ``should_send``, it first writes this rank's shards to the store."""
+        self._should_send = should_send
         self._has_script_ended.set()
         self._thread.join(_MODEL_TIMEOUT.total_seconds())
 
@@ -64,35 +64,36 @@ class ShardGatherer:
     def gather(self) -> Iterator[dict[str, Tensor]]:
         """Yields the whole model to the first rank that asks, after ``on_script_end``. Any other waits until that rank
         has left the block, and gets nothing. So does the first, if a script has saved its shards. Raises HostError."""
-        if not self._wait_for_turn():
+        if not self._elect_gatherer():
             yield {}
             return
         try:
-            yield self._read_model()
+            yield self._receive_model()
         except dist.DistError:
             raise HostError("a rank has not sent its shards") from None
         finally:
             with suppress(dist.DistError):
                 self._store.set(_GATHERED_KEY, "")
 
-    def _wait_for_turn(self) -> bool:
+    def _elect_gatherer(self) -> bool:
+        """Returns True on the first rank that calls it. Other ranks wait until that rank has finished."""
         with suppress(dist.DistError):  # rank 0 has exited
             if self._store.add(_REQUESTS_KEY, 1) == 1:
                 return True
             self._store.wait([_GATHERED_KEY], _MODEL_TIMEOUT)
         return False
 
-    def _read_model(self) -> dict[str, Tensor]:
+    def _receive_model(self) -> dict[str, Tensor]:
         tensors = dict[str, Tensor]()
         for rank in range(self._size):
-            offer = msgspec.json.decode(self._store.get(f"shards/{rank}"), type=_Offer)
-            if offer.refusal:
-                raise HostError(f"worker {rank} cannot send its shards: {offer.refusal}")
-            if not offer.infos:
+            header = msgspec.json.decode(self._store.get(f"shards/{rank}"), type=_ShardsHeader)
+            if header.refusal:
+                raise HostError(f"worker {rank} cannot send its shards: {header.refusal}")
+            if not header.infos:
                 return {}
-            data = b"".join(self._pop(f"shards/{rank}/{index}") for index in range(offer.num_chunks))
+            data = b"".join(self._pop(f"shards/{rank}/{index}") for index in range(header.num_chunks))
             values_by_name = safetensors.torch.load(data)
-            for info in offer.infos:
+            for info in header.infos:
                 add_shard(tensors, rank, info, values_by_name.pop(info.name))
         return tensors
 
@@ -101,23 +102,23 @@ class ShardGatherer:
         self._store.delete_key(key)
         return value
 
-    def _offer_when_needed(self) -> None:
+    def _send_on_request_or_script_end(self) -> None:
         with suppress(dist.DistError):  # rank 0 has exited
             while not (self._has_script_ended.wait(_POLL_INTERVAL_S) or self._store.check([_REQUESTS_KEY])):
                 pass
-            if self._should_offer:
-                self._offer()
+            if self._should_send:
+                self._send_shards()
 
-    def _offer(self) -> None:
+    def _send_shards(self) -> None:
         data = b""
         try:
             shards = self._list_unsaved_shards()
             data = _encode(shards, int(self._store.get(_MAX_BYTES_KEY)))
-            offer = _Offer([info for info, _ in shards], -(-len(data) // _CHUNK_BYTES))
+            header = _ShardsHeader([info for info, _ in shards], -(-len(data) // _CHUNK_BYTES))
         except Exception as error:  # noqa: BLE001  a thread's outermost line; the script's tensors may be of any class
-            offer = _Offer(refusal=str(error).partition("\n")[0] or type(error).__name__)
-        self._store.set(f"shards/{self._rank}", msgspec.json.encode(offer).decode())
-        for index in range(offer.num_chunks):
+            header = _ShardsHeader(refusal=str(error).partition("\n")[0] or type(error).__name__)
+        self._store.set(f"shards/{self._rank}", msgspec.json.encode(header).decode())
+        for index in range(header.num_chunks):
             chunk = data[index * _CHUNK_BYTES : (index + 1) * _CHUNK_BYTES]
             self._store.set(f"shards/{self._rank}/{index}", chunk)  # type: ignore[arg-type]
 

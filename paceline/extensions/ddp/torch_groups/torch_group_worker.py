@@ -86,12 +86,12 @@ class TorchGroupWorker(DdpWorker):
         try:
             yield
         except (KeyboardInterrupt, SystemExit) as request:
-            self._end_script(should_offer_shards=isinstance(request, SystemExit))
+            self._end_script(should_send_shards=isinstance(request, SystemExit))
             if not getattr(request, "code", None):
                 self._barrier.close()
             raise
         except Exception as error:
-            self._end_script(should_offer_shards=not is_connection_error(error))
+            self._end_script(should_send_shards=not is_connection_error(error))
             if not is_connection_error(error):
                 raise
             if self._lockstep.is_stop_requested:
@@ -99,7 +99,7 @@ class TorchGroupWorker(DdpWorker):
             time.sleep(_CAUSE_DELAY_S)
             what = f"worker {self.rank} has lost its connection to another rank"
             raise WorkersLost(what, why=str(error).partition("\n")[0]) from error
-        self._end_script(should_offer_shards=True)
+        self._end_script(should_send_shards=True)
         self._barrier.close()
 
     # --- forward and backward ---
@@ -267,8 +267,8 @@ class TorchGroupWorker(DdpWorker):
 
     # --- the end ---
 
-    def _end_script(self, *, should_offer_shards: bool) -> None:
-        self._gatherer.on_script_end(should_offer=should_offer_shards and self._must_gather_model)
+    def _end_script(self, *, should_send_shards: bool) -> None:
+        self._gatherer.on_script_end(should_send=should_send_shards and self._must_gather_model)
 
     def finish(self) -> None:
         with self._register_model_to_keep(may_gather=self.rank == 0 and not self._has_saved_model()):
