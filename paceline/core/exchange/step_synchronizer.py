@@ -34,6 +34,8 @@ from paceline.protocol.sync_steps import NEVER_STEP, NORM_IDS_PER_STEP, WaitDone
 class RemoteStepForwarder(Protocol):
     """Repeats synchronous steps on another host's copy of the parameters (``hosts/allreduce/mirror_proxy.py``)."""
 
+    worker_num_checkpoint_loads: int  # the loads that the remote worker's parameters include
+
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Called when all gradients of a step are in shared memory. They stay unchanged during the call."""
 
