@@ -451,6 +451,19 @@ class RunState(TrackedRunState):
             for worker in range(self.rank_limit)
         )
 
+    def is_absent(self, worker: int) -> bool:
+        """True if the worker is leaving or has left, is still joining, or is lost."""
+        return bool(self.leaving[worker] or self.joining[worker] or self.permanently_lost[worker])
+
+    @property
+    def member_ranks(self) -> list[int]:
+        """The run's workers. Includes those that have exited at a stop, since another may still save the checkpoint."""
+        return [
+            worker
+            for worker in range(self.rank_limit)
+            if self.worker_state[worker] != EXITED or (self.end_status[worker] and not self.is_absent(worker))
+        ]
+
     def set_abort(self) -> None:
         self.abort_flag = 1
         self.wake_all_futex_waiters()

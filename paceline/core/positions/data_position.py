@@ -20,7 +20,6 @@ from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.loader_progress import LoaderProgress
 from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory
 from paceline.protocol.stream_log import READ_BY_SHARD
-from paceline.protocol.sync_steps import EXITED
 
 
 def make_epoch_id(loader: int, epoch: int, sharding: int = 0) -> int:
@@ -57,10 +56,9 @@ def data_state_dict(
     """
     run_state = context.run_state
     job = context.job
-    workers = [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
+    workers = run_state.member_ranks
     if not workers:  # the run has finished: use the workers that trained until its end
-        absences = (run_state.leaving, run_state.joining, run_state.permanently_lost)
-        workers = [w for w in range(run_state.rank_limit) if w == context.rank or not any(a[w] for a in absences)]
+        workers = [w for w in range(run_state.rank_limit) if w == context.rank or not run_state.is_absent(w)]
     loader_states = []
     for loader, record in enumerate(loaders):
         finished_epochs = list(run_state.finished_epochs(loader))

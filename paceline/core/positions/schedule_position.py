@@ -14,7 +14,6 @@ from paceline.protocol.batch_split import BatchSplit
 from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.run_position import EpochProgress, RunPosition, ScheduleSize
 from paceline.protocol.step_units import SchedulePosition
-from paceline.protocol.sync_steps import EXITED
 
 # Indices in ``RunState.schedule_bounds``, which describes the latest epoch that a worker has finished.
 _EPOCH_ID, _START, _END = range(3)
@@ -96,8 +95,7 @@ class RunSchedule:
     def _count_workers(self, loader: int) -> int:
         if (assignment := self._loaders[loader].shard.assignment) is None:
             return self._job.workers
-        states = self._run_state.worker_state[: self._run_state.rank_limit]
-        return sum(state != EXITED for state in states) if loader in self._leases else assignment.num_shards
+        return len(self._run_state.member_ranks) if loader in self._leases else assignment.num_shards
 
     def on_batch(self, loader: int) -> None:
         if (loop := self._loops.get(loader)) is not None:

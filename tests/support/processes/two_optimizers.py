@@ -73,6 +73,18 @@ rank = run.rank
 model, first, second, scheduler, loader = run.wrap(model, first, second, scheduler, DataLoader(range(40)))
 """
 DOUBLING = "run.worker.runtime.context.run_state.pace_doublings = 1"  # from the second period on
+# At a stop, worker 0 saves the checkpoint only after worker 1 has exited.
+LATE_SAVE = """
+from paceline.protocol.sync_steps import EXITED
+checkpointer, save = run.worker.runtime.components.checkpointer, run.worker.runtime.components.checkpointer._save
+
+def save_late():
+    while rank == 0 and run.worker.runtime.context.run_state.worker_state[1] != EXITED:
+        time.sleep(0.01)
+    save()
+
+checkpointer._save = save_late
+"""
 DDP_SETUP = """
 torch.distributed.init_process_group("gloo")
 rank = torch.distributed.get_rank()
@@ -82,6 +94,7 @@ loader = DataLoader(range(40), sampler=DistributedSampler(range(40)))
 SCRIPTS = {
     "wrap": SCRIPT.replace("SETUP", WRAP_SETUP).replace("COLLECTIVE", ""),
     "doubled": SCRIPT.replace("SETUP", WRAP_SETUP + DOUBLING).replace("COLLECTIVE", ""),
+    "late": SCRIPT.replace("SETUP", WRAP_SETUP + LATE_SAVE).replace("COLLECTIVE", ""),
     "ddp": SCRIPT.replace("SETUP", DDP_SETUP).replace("COLLECTIVE", "torch.distributed.all_reduce(torch.ones(1))"),
 }
 
