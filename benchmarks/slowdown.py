@@ -11,9 +11,8 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
-from pathlib import Path
 from statistics import linear_regression
 
 from msgspec.structs import replace
@@ -21,14 +20,9 @@ from msgspec.structs import replace
 from benchmarks.harness.loss_comparison import model_all_reduce_bits
 from benchmarks.harness.option_types import names, positive
 from benchmarks.harness.shaped_links import shaped_links
-from benchmarks.harness.trial_runner import (
-    TrialError,
-    missing_requirement,
-    paceline_hosts,
-    prepare_environment,
-    trial_directory,
-)
-from benchmarks.harness.trials import SLOWDOWN_FILE, STEP_LOG, Cluster, Method, Trial
+from benchmarks.harness.trial_runner import TrialError, missing_requirement, prepare_environment
+from benchmarks.harness.trials import SLOWDOWN_FILE, Cluster, Method, Trial
+from benchmarks.harness.watched_run import start_watched_run
 from benchmarks.workloads.recipes import RECIPES, count_parameters
 
 FAULTS = ("link", "host")
@@ -38,8 +32,6 @@ _ALL_REDUCE_STEPS = 1.5 * 8 * 91e6 / 100e6 / 3.0  # of the real job, in float32
 _LINK_FACTOR = 10
 _HOST_FACTOR = 3
 _WARMUP_STEPS = 8
-_START_TIMEOUT_S = 900.0
-_POLL_INTERVAL_S = 0.2
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -86,45 +78,24 @@ def make_trial(options: argparse.Namespace, num_hosts: int) -> Trial:
 
 def measure(trial: Trial, fault: str, options: argparse.Namespace) -> float:
     """Returns the samples a second after ``fault``, or after the warm-up if that is "". Raises TrialError."""
-    with trial_directory(trial) as directory, paceline_hosts(trial, directory) as hosts:
-        log = directory / "0.log"
-        (directory / STEP_LOG).touch()
-        process = hosts.start_run()
-
-        def wait_until(condition: Callable[[], bool]) -> None:
-            deadline_s = time.monotonic() + _START_TIMEOUT_S + options.after + options.seconds
-            while not condition():
-                if process.poll() is not None or time.monotonic() > deadline_s:
-                    raise TrialError(f"the run has ended too early, or hangs:\n{log.read_text()[-3000:]}")
-                time.sleep(_POLL_INTERVAL_S)
-
-        num_warmup_samples = _WARMUP_STEPS * trial.batch_size * len(trial.cluster.speeds)
-        wait_until(lambda: sum(size for _, size in _read_steps(directory, 0.0)) >= num_warmup_samples)
+    with start_watched_run(trial) as run:
+        run.wait_for_samples(_WARMUP_STEPS * trial.batch_size * len(trial.cluster.speeds))
         if fault == "link":
             slow = replace(trial.cluster, bits_per_s=trial.cluster.bits_per_s / _LINK_FACTOR)
-            hosts.exit_stack.enter_context(shaped_links(hosts.machines.hosts[-1:], slow))
+            run.hosts.exit_stack.enter_context(shaped_links(run.hosts.machines.hosts[-1:], slow))
         elif fault == "host":
-            (directory / f"{_NUM_HOSTS - 1}.{SLOWDOWN_FILE}").symlink_to(str(_HOST_FACTOR))
+            (run.hosts.directory / f"{_NUM_HOSTS - 1}.{SLOWDOWN_FILE}").symlink_to(str(_HOST_FACTOR))
         if fault:
             print(f"  {time.strftime('%H:%M:%S')} the last {fault} becomes slow", flush=True)
         start_s = time.monotonic() + (options.after if fault else 0.0)
-        wait_until(lambda: time.monotonic() > start_s + options.seconds)
-        steps = _read_steps(directory, start_s)
-        for line in log.read_text().splitlines():
-            if options.verbose or "auto  " in line:
-                print(f"  {line}")
+        steps = run.wait_for_steps(start_s, options.seconds)
+        run.print_output(is_verbose=options.verbose)
     if len(steps) < 2:
         return 0.0
-    times_s, sizes = zip(*steps, strict=True)
+    sizes = [step.num_samples for step in steps]
     # A fitted slope does not depend on where the window begins. It misses a stall at either end, so the count caps it.
-    slope = linear_regression(times_s, list(accumulate(sizes))).slope
+    slope = linear_regression([step.time_s for step in steps], list(accumulate(sizes))).slope
     return float(min(slope, (sum(sizes) + sum(sizes[-len(trial.cluster.speeds) :])) / options.seconds))
-
-
-def _read_steps(directory: Path, since_s: float) -> list[tuple[float, int]]:
-    """Returns the time and the samples of each worker's steps."""
-    *lines, _ = (directory / STEP_LOG).read_text().split("\n")
-    return sorted((float(at), int(size)) for at, *_, size in map(str.split, lines) if float(at) > since_s)
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ class Cluster(Struct, frozen=True):
     bits_per_s: float = 0.0
     round_trip_s: float = 0.0
     cores: tuple[int, ...] = ()  # the one to which each machine is pinned; by default, they share all
+    has_fixed_batch_time: bool = False  # True if a part of a batch takes as long as all of it, as on a GPU with room
 
     @property
     def is_timed(self) -> bool:

@@ -1,4 +1,4 @@
-"""Two small models that predict the next byte of the standard library's source, with their data."""
+"""Small models that predict the next byte of the standard library's source, with their data."""
 
 from __future__ import annotations
 
@@ -54,6 +54,22 @@ class ConvolutionBlock(nn.Module):
     def forward(self, hidden: Tensor) -> Tensor:
         causal = F.pad(_normalize(hidden).transpose(1, 2), (2, 0))
         return hidden + F.relu(self.convolution(causal)).transpose(1, 2)
+
+
+class ByteMlp(nn.Module):
+    """Predicts only a window's last byte, so it needs little time for its size."""
+
+    def __init__(self, width: int, depth: int) -> None:
+        super().__init__()
+        self.tokens = nn.Parameter(torch.randn(_VOCABULARY, width // _CONTEXT))
+        self.layers = nn.ModuleList(nn.Linear(width, width) for _ in range(depth))
+        self.head = nn.Linear(width, _VOCABULARY)
+
+    def forward(self, windows: Tensor) -> Tensor:
+        hidden = F.embedding(windows[:, :-1], self.tokens).flatten(1)
+        for layer in self.layers:
+            hidden = hidden + F.relu(layer(_normalize(hidden)))
+        return F.cross_entropy(self.head(_normalize(hidden)), windows[:, -1])
 
 
 def _normalize(hidden: Tensor) -> Tensor:

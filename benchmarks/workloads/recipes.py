@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn, optim
 
-from benchmarks.workloads.byte_models import AttentionBlock, ByteModel, ConvolutionBlock, draw_windows
+from benchmarks.workloads.byte_models import AttentionBlock, ByteMlp, ByteModel, ConvolutionBlock, draw_windows
 from benchmarks.workloads.pretrained_models import DISTILGPT2, MINILM, draw_lines, draw_passages, make_lora, make_minilm
 
 
@@ -34,6 +34,9 @@ RECIPES = {
         0.004,
     ),
     "cnn": Recipe(partial(ByteModel, ConvolutionBlock, 96, 3), partial(optim.SGD, momentum=0.9), draw_windows, 6, 0.1),
+    "mlp-1mb": Recipe(partial(ByteMlp, 256, 3), partial(optim.AdamW, fused=True), draw_windows, 16, 1e-3),
+    "mlp-6mb": Recipe(partial(ByteMlp, 512, 5), partial(optim.AdamW, fused=True), draw_windows, 16, 1e-3),
+    "mlp-19mb": Recipe(partial(ByteMlp, 768, 8), partial(optim.AdamW, fused=True), draw_windows, 16, 1e-3),
 }
 
 

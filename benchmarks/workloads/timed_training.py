@@ -67,7 +67,8 @@ def main(directory: Path) -> None:
             loss = replica.model(batch)
             if not loss.item() < DIVERGED_LOSS:
                 (directory / "diverged").touch()  # the benchmark ends all workers
-            done_s = start_s + sample_s * len(batch) * _read_slowdown(directory, replica.rank) - delay_s
+            num_samples = trial.batch_size if trial.cluster.has_fixed_batch_time else len(batch)
+            done_s = start_s + sample_s * num_samples * _read_slowdown(directory, replica.rank) - delay_s
             if trial.method.library == "ddp":  # its backward pass includes the exchange, which the pause must not hide
                 sleep_until(done_s - backward_s)
                 queued_s = _queued_s()

@@ -3,6 +3,8 @@
 1. A machine is admitted once the run's speed without it is measured. That speed is the machine's *baseline*.
 2. The machines with the newest baseline are compared with it. If they do not pay, their ranks move back and they wait.
 3. A waiting machine is tried again after a delay that doubles with each failure.
+4. Machines that have divided short steps since the run's start pause once, so that they get a baseline too. A GPU may
+   need as long for half a batch as for a whole one, and only a measurement shows that.
 
 With ``run.wrap``, machines join without being admitted, and ``tuning_policy.py`` lets slow ones wait. The same rules
 catch the costs that it cannot predict, such as the averages of ``run.barrier()``. Each sample then counts as a step.
@@ -13,7 +15,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -31,6 +33,8 @@ from paceline.protocol.machine_speeds import STEP_WINDOW_S, describe_link, forma
 MIN_SPEED_RATIO = 0.97  # of the baseline; it leaves room for the error of two measurements
 START_PATIENCE_S = 45.0  # how much longer than the run's own start a moved rank may take
 SPEED_WINDOW_S = 20.0
+SHORT_STEP_S = 0.25  # for a whole batch
+BASELINE_DELAY_S = 60.0  # by then the run has chosen its pace and codec
 _MIN_INTERVALS = 3
 _MIN_INTERVAL_S = 0.5  # shorter periods are merged
 _START_PERIODS = 3  # a moved rank repeats one period, and reports two before it counts as training
@@ -64,6 +68,13 @@ class MoveChange:
 
 class _Baseline(NamedTuple):
     time_s: float
+    speed: Speed
+
+
+class _Pause(NamedTuple):
+    """The machines that wait for their first baseline, and the run's speed with them."""
+
+    names: list[str]
     speed: Speed
 
 
@@ -102,13 +113,20 @@ def is_move_worthwhile(
     """Compares steps a second, weighted by what a step is worth with its period and codec. Returns None while another
     period or codec could still make the move pay. ``best_progress``: that figure as it is predicted for the best
     tuning. ``is_settled``: all measured steps had ``now.tuning``."""
-    needed = MIN_SPEED_RATIO * tuning_quality(limits, before.tuning) / before.step_s
-    if tuning_quality(limits, now.tuning) / now.step_s >= needed:
+    if _is_as_fast(before, now, limits):
         return True
-    if best_progress < needed:
+    if best_progress < MIN_SPEED_RATIO * _progress_per_s(before, limits):
         return False
     change = choose_tuning(run, limits, now.tuning)
     return False if is_settled and (change is None or change.kind in CHANGES_BACK) else None
+
+
+def _is_as_fast(before: Speed, now: Speed, limits: TuningLimits) -> bool:
+    return _progress_per_s(now, limits) >= MIN_SPEED_RATIO * _progress_per_s(before, limits)
+
+
+def _progress_per_s(speed: Speed, limits: TuningLimits) -> float:
+    return tuning_quality(limits, speed.tuning) / speed.step_s
 
 
 class MovePolicy:
@@ -120,7 +138,8 @@ class MovePolicy:
         self._is_balanced = False
         self._clock = StepClock()
         self._names = names
-        self._starting_names = set(names)  # they have no baseline, and never wait
+        self._starting_names = set(names)  # they have no baseline
+        self._pause: _Pause | None = None
         self._baseline_by_name = dict[str, _Baseline]()
         self._retry_time_s_by_name = dict[str, float]()
         self._num_waits_by_name = Counter[str]()
@@ -148,6 +167,10 @@ class MovePolicy:
             self._clock.clear()
             self._failing_since_s = math.inf
         speed = Speed(step_s, tuning) if (step_s := self._clock.step_s) else None
+        if self._pause is not None:
+            return None if speed is None else self._end_pause(self._pause, speed, limits, now_s)
+        if speed is not None and self._clock.has_only(tuning) and self._needs_baseline(run, limits, now_s):
+            return self._begin_pause(speed, run)
         baseline = max((self._baseline_by_name[name] for name in ranks.names & {*self._baseline_by_name}), default=None)
         if baseline is not None:
             names = sorted(name for name in ranks.names if self._baseline_by_name.get(name) == baseline)
@@ -161,6 +184,34 @@ class MovePolicy:
         elif self._paying_since_s <= now_s:
             baseline = None  # only machines that are still on trial share their baseline with a later one
         return None if baseline is None else self._admit(ranks.ready_names, baseline, now_s)
+
+    def _needs_baseline(self, run: RunMeasurement, limits: TuningLimits, now_s: float) -> bool:
+        names = {machine.name for machine in run.machines}
+        if self._has_fixed_ranks or not run.is_divided or len(names) < 2 or not names <= self._starting_names:
+            return False
+        first = run.machines[0]
+        may_wait = run.may_wait and len(first.ranks) >= limits.min_workers
+        is_settled = now_s >= self._begin_s + self._first_start_s + BASELINE_DELAY_S
+        is_repaid = run.remaining_s > RETRY_COST_FACTOR * (self._first_start_s + STEP_WINDOW_S)
+        return may_wait and is_settled and is_repaid and (first.step_s or math.inf) < SHORT_STEP_S
+
+    def _begin_pause(self, speed: Speed, run: RunMeasurement) -> MoveChange:
+        self._pause = _Pause(sorted(machine.name for machine in run.machines[1:]), speed)
+        self._starting_names -= {*self._pause.names}
+        self._clock.clear()
+        return _describe_pauses(dict.fromkeys(self._pause.names, "the run briefly measures its speed without it"))
+
+    def _end_pause(self, pause: _Pause, alone: Speed, limits: TuningLimits, now_s: float) -> MoveChange:
+        self._pause = None
+        # One machine learns as much with any period and codec.
+        baseline = _Baseline(now_s, Speed(alone.step_s, Tuning(0, limits.codec)))
+        self._baseline_by_name |= dict.fromkeys(pause.names, baseline)
+        comparison = self._compare_speeds(baseline.speed, pause.speed, limits)
+        if _is_as_fast(baseline.speed, pause.speed, limits):
+            reason = "; ".join(f"{name} trains again: {comparison}" for name in pause.names)
+            return MoveChange(reason, None, dict.fromkeys(pause.names, ""))
+        cost_s = self._first_start_s + STEP_WINDOW_S + SPEED_WINDOW_S
+        return replace(self._let_wait(dict.fromkeys(pause.names, comparison), baseline, cost_s, now_s), tuning=None)
 
     def _follow_moves(self, ranks: RankLocations, now_s: float) -> None:
         for name in self._starting_names - ranks.names - {*ranks.ready_names}:
@@ -255,5 +306,8 @@ class MovePolicy:
             self._drop_baseline(name)
             reasons[name] += f"; it is tried again in {math.ceil(delay_s / 60)} min"
         self._clock.clear()
-        lines = "; ".join(f"{name} is paused: {reason}" for name, reason in reasons.items())
-        return MoveChange(lines, baseline.speed.tuning, reasons)
+        return _describe_pauses(reasons, baseline.speed.tuning)
+
+
+def _describe_pauses(reasons: Mapping[str, str], tuning: Tuning | None = None) -> MoveChange:
+    return MoveChange("; ".join(f"{name} is paused: {reason}" for name, reason in reasons.items()), tuning, reasons)

@@ -42,7 +42,7 @@ class MoveGate:
         self._first_tuning = Tuning(0, job.codec)
         self._training_names = self._names
         self._policy = None
-        if job.open and "pace" in job.auto_options and job.pace.is_synchronous:
+        if (job.open or not job.is_ddp_script) and "pace" in job.auto_options and job.pace.is_synchronous:
             self._policy = MovePolicy(self._names, time.monotonic(), has_fixed_ranks=job.is_ddp_script)
         self._num_samples = 0
         self._averages = SimpleQueue[Metric]()
@@ -67,11 +67,12 @@ class MoveGate:
 
     def poll(self, launcher: LauncherClient) -> None:
         table = self._cluster.table
-        if not (self._is_open and self._cluster.is_table_current):
+        if (self._has_fixed_ranks and not self._is_open) or not self._cluster.is_table_current:
             return
         invited = [each for each in table.members if each.invitation_id and each.is_staying]
         if not self._has_fixed_ranks:
-            names = {each.name for each in invited if each.is_connected}
+            once_paused = [each for each in table.members if each.name in self.wait_reason_by_name and each.is_staying]
+            names = {each.name for each in (*invited, *once_paused) if each.is_connected}
             waiting_names = {name for name, reason in self._tuner.wait_reason_by_name.items() if reason}
             if self._policy is not None:
                 self._follow_policy(self._policy, sorted(names - waiting_names), launcher)

@@ -223,3 +223,46 @@ def test_machine_of_wrapped_script_waits_if_measured_speed_falls(samples_per_s: 
         lines
         == ["laptop is paused: the run trained on 100.0 samples a second without it, and 70.0 with it"] * num_waits
     )
+
+
+def follow_pair(samples_per_s: int, *, limits: TuningLimits, step_s: float = 0.05, **fields) -> list[str]:
+    """Returns the lines of a run that begins on two machines. The first one alone trains on 100 samples a second."""
+    names = ["first", "laptop"]
+    policy = MovePolicy(frozenset(names), 0.0, has_fixed_ranks=False)
+    tuning = Tuning(0, "int8")
+    fields = {"size_bytes": 1000, "batch_split": BatchSplit.DIVIDED, "remaining_s": 3600} | fields
+    active = names
+    num_samples = 0
+    lines = []
+    for now_s in range(300):
+        num_samples += samples_per_s if "laptop" in active else 100
+        policy.add_average(num_samples, now_s, tuning, now_s)
+        machines = [MachineStatus(name=name, ranks=(0,), state="computes", step_s=step_s) for name in active]
+        ranks = RankLocations(names=frozenset(active), ready_names=["laptop"])
+        if change := policy.update(ranks, RunMeasurement(machines=machines, **fields), limits, tuning, now_s):
+            active = names[:1] if change.wait_reasons["laptop"] else names
+            lines.append(change.reason.partition(";")[0])
+    return lines
+
+
+@pytest.mark.parametrize(("samples_per_s", "outcome"), [(80, "is paused"), (150, "trains again")])
+def test_machine_that_divides_short_steps_from_start_is_measured_once(samples_per_s: int, outcome: str) -> None:
+    assert follow_pair(samples_per_s, limits=replace(LIMITS, min_workers=1)) == [
+        "laptop is paused: the run briefly measures its speed without it",
+        f"laptop {outcome}: the run trained on 100.0 samples a second without it, and {samples_per_s}.0 with it",
+    ]
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"step_s": 1.0},
+        {"remaining_s": 100},
+        {"batch_split": BatchSplit.PER_WORKER},
+        {"may_wait": False},
+        {"limits": replace(LIMITS, min_workers=2)},
+    ],
+    ids=lambda case: next(iter(case)),
+)
+def test_machine_is_not_paused_for_needless_or_forbidden_baseline(case: dict) -> None:
+    assert follow_pair(80, **{"limits": replace(LIMITS, min_workers=1)} | case) == []
