@@ -1,6 +1,7 @@
-"""Closes a worker's links to a host as soon as the process that started the worker reports that host as lost.
+"""Closes a worker's links to other hosts as soon as it is told that a host is lost, or that a worker has died.
 
-By itself, a link takes 35 s to notice the loss, since it cannot tell a lost host from a worker that holds the GIL.
+By itself, a link takes 35 s to notice a lost host, since it cannot tell one from a worker that holds the GIL. It also
+waits 5 s for a dead worker to reconnect.
 """
 
 from __future__ import annotations
@@ -21,3 +22,10 @@ def report_lost_host(host_id: str) -> None:
     for reference in _host_id_by_link.keyrefs():
         if (link := reference()) is not None and _host_id_by_link[link] == host_id:
             link.abort("its machine is lost")
+
+
+def abort_disconnected_links() -> None:
+    """Ends the links that have no connection, such as a dead worker's. Any thread may call this."""
+    for reference in _host_id_by_link.keyrefs():
+        if (link := reference()) is not None and link.send_socket is None:
+            link.abort("a worker has died")

@@ -140,6 +140,7 @@ class WorkerConnection:
         self._launcher_channel = context.channel
         self._hang_timeout_s = context.job.hang_timeout
         self._has_forwarded_stop = False
+        self._num_known_deaths = sum(self._run_state.num_deaths)
         self.worker_process: ProcessHandle | None = None  # if the worker is on this host
         self.worker_uses_shared_memory = False  # True if the worker uses the coordinator's memory
         self.on_part_message: Callable[[remote_messages.PartOffered | remote_messages.PartChunk], None] = lambda _: None
@@ -198,6 +199,12 @@ class WorkerConnection:
             with suppress(LinkEndedError):  # the end of the link also arrives as an event
                 self.link.send(remote_messages.StopRequested())
 
+    def _forward_deaths(self) -> None:
+        if (num_deaths := sum(self._run_state.num_deaths)) > self._num_known_deaths:
+            self._num_known_deaths = num_deaths
+            with suppress(LinkEndedError):
+                self.link.send(remote_messages.PeerDied())
+
     def _receive_message[MessageT: (remote_messages.RpcRequest, remote_messages.WorkerResponse)](
         self, message_type: type[MessageT]
     ) -> MessageT:
@@ -233,6 +240,10 @@ class WorkerConnection:
                         self._disconnect_reason = f"{reason}, then "
                     case Reconnected():
                         self._disconnect_reason = ""
+                    case None if self._disconnect_reason and self._run_state.is_kill_reported[self.rank]:
+                        self.link.abort("it was killed")  # so it will not reconnect
+                    case None:
+                        self._forward_deaths()
                     case LinkClosed(reason=reason):
                         raise self.kill_and_make_lost_error(
                             (self._disconnect_reason + reason).replace(str(self.link.peer), "it")

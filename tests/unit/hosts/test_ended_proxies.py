@@ -6,7 +6,7 @@ import io
 import os
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -64,7 +64,7 @@ class Proxy:
             insecure=True,
             limits=TENSOR_LINK_LIMITS,
         )
-        connect(end, self.address)
+        self.link = connect(end, self.address)
         return line
 
     def close(self) -> None:
@@ -91,6 +91,17 @@ def test_worker_does_not_hang_if_proxy_exits_before_serving(proxy: Proxy) -> Non
         proxy.ended.result()
     with pytest.raises(RankInUseError, match="has closed the connection"):
         line.wait_for_response(lambda asked: None)
+
+
+def test_proxy_does_not_wait_for_killed_worker_to_reconnect(proxy: Proxy) -> None:
+    proxy.connect()
+    assert proxy.sent_to_starter() == "0 came"
+    proxy.link.abort("the process is killed")
+    while not proxy.ended.done():  # the proxy clears the flag when the worker connects
+        proxy.run_state.is_kill_reported[0] = 1
+        wait([proxy.ended], timeout=0.01)
+    with pytest.raises(WorkersLost, match="it was killed"):
+        proxy.ended.result()
 
 
 def test_request_after_run_stop_reports_stop(proxy: Proxy) -> None:
