@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 import torch
-import transformers
 from torch.optim.lr_scheduler import LambdaLR
+from transformers import Trainer, TrainingArguments
 
 from benchmarks.harness.trials import Cluster, Outcome, Trial
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
@@ -25,7 +25,6 @@ from benchmarks.workloads.trial_steps import log_step, lr_factor, save_weights
 
 
 def main(directory: Path) -> None:
-    library: Any = transformers
     trial = msgspec.json.decode((directory / "trial.json").read_bytes(), type=Trial)
     recipe, speeds = RECIPES[trial.model], trial.cluster.speeds
     torch.manual_seed(trial.seed)
@@ -34,7 +33,7 @@ def main(directory: Path) -> None:
     optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr)
     times_s = []
 
-    class StretchedTrainer(library.Trainer):  # type: ignore[misc]
+    class StretchedTrainer(Trainer):  # type: ignore[misc]
         def create_scheduler(self, num_training_steps: int, **_: Any) -> Any:
             self.lr_scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, num_training_steps))
             return self.lr_scheduler
@@ -53,7 +52,7 @@ def main(directory: Path) -> None:
                 _pause(trial.cluster, directory, num_samples / trial.batch_size, time.thread_time() - start_s)
             log_step(directory, self.state.global_step + 1, num_samples)
 
-    arguments = library.TrainingArguments(
+    arguments = TrainingArguments(
         per_device_train_batch_size=trial.batch_size,
         num_train_epochs=1,
         max_grad_norm=0,

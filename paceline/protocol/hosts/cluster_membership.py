@@ -146,6 +146,9 @@ class ClusterMembership:
         results = {host: can_connect_to[host] for host in sorted(self.tested_hosts) if host in can_connect_to}
         self.report = replace(self.report, can_connect_to=results)
 
+    def report_imports(self, *, is_importing: bool) -> None:
+        self.report = replace(self.report, is_importing=is_importing and self.table.has_fixed_ranks)
+
     def on_heartbeat(self, host: int, heartbeat: AgentHeartbeat) -> None:
         self._version_by_host[host] = heartbeat.table_version
         if heartbeat.report is not None and heartbeat.report.id == host:

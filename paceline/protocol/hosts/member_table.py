@@ -65,6 +65,7 @@ class Member(msgspec.Struct, frozen=True):
     machine: MachineReport | None = None
     address: Address | None = None  # at which other machines connect to its agent
     can_connect_to: dict[int, bool] = {}  # by the ID of each member that it has tried
+    is_importing: bool = False  # True while a fixed rank that moved here would wait for the forkserver's imports
 
     @property
     def surplus_ranks(self) -> tuple[int, ...]:
@@ -83,7 +84,8 @@ class Member(msgspec.Struct, frozen=True):
         return self.presence is Presence.LOST
 
     def with_report(self, report: Member) -> Member:
-        return replace(self, machine=report.machine, address=report.address, can_connect_to=report.can_connect_to)
+        reported = "machine", "address", "can_connect_to", "is_importing"
+        return replace(self, **{name: getattr(report, name) for name in reported})
 
 
 class MemberTable(msgspec.Struct, frozen=True):
@@ -258,9 +260,8 @@ def _move_ranks(table: MemberTable) -> dict[int, list[int]]:
         may_wait = table.min_workers == table.rank_limit if member.is_lost else awaits_joining_host
         must_move = (member.is_lost or not member.num_workers) and not may_wait
         for rank in member.ranks if must_move else member.ranks[share_by_host[member.id] :]:
-            lacking = [
-                each for each in targets if each.is_connected and len(ranks_by_host[each.id]) < share_by_host[each.id]
-            ]
+            ready = (each for each in targets if each.is_connected and (must_move or not each.is_importing))
+            lacking = [each for each in ready if len(ranks_by_host[each.id]) < share_by_host[each.id]]
             lacking.sort(key=lambda each: each.id != table.initial_host_by_rank[rank])
             least_loaded = sorted(targets if must_move else (), key=lambda each: len(ranks_by_host[each.id]))
             leader = [each for each in targets if each.id == table.leader.id and not rank]

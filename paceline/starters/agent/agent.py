@@ -141,6 +141,7 @@ class Agent:
         election.is_checkpoint_unlocked = not is_locked(self._config.run_directory)
         late_hosts = [host for host, ticks in election.silent_ticks_by_host.items() if ticks]
         self._membership.report_connections(self._links.can_connect_to)
+        self._membership.report_imports(is_importing=self._workers.forkserver.is_importing)
         self._membership.tick(self._links.find_unresponsive_hosts(late_hosts, _TICK_INTERVAL_S))
         self._send_heartbeats()
         awaited = {host: ticks for host, ticks in election.awaited_ticks_by_host.items() if ticks >= _AWAITED_TICKS}

@@ -36,6 +36,7 @@ from paceline.system.prctl import die_with_parent, set_process_name
 from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import wait_readable
 
+_IMPORTED = b"imported"
 _FORKED = b"forked"
 _MAX_MESSAGE_BYTES = 4096
 _MAX_DESCRIPTORS = 16
@@ -80,6 +81,11 @@ class AgentForkserver:
         threading.Thread(target=process.communicate, daemon=True).start()
         self._process_and_socket = process, requests
         return process, requests
+
+    @property
+    def is_importing(self) -> bool:
+        """True from the forkserver's start until it can fork at once. Its only message says that, and stays unread."""
+        return self._process_and_socket is not None and not wait_readable([self._process_and_socket[1].fileno()], 0)
 
     def stop(self) -> None:
         """Kills the forkserver and its processes. The next one gets this process's current variables."""
@@ -153,6 +159,8 @@ def main(parent_pid: int, requests_fd: int) -> None:
     with socket.socket(fileno=requests_fd) as requests:
         modules, _, early_imports = requests.recv(_MAX_MESSAGE_BYTES).decode(errors="replace").partition("\n")
         import_error = _import_ahead(modules.split(), early_imports.split())
+        with suppress(ConnectionError):  # the agent has ended
+            requests.send(_IMPORTED)
         module, (config_fd, output_fd, *descriptors) = _serve_until_forked(requests)
     os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -205,7 +213,9 @@ def _serve_until_forked(requests: socket.socket) -> tuple[str, list[int]]:
             _report_exits(status_by_pid)
             killed_pids &= status_by_pid.keys()
         if requests.fileno() in ready:
-            module, descriptors, _, _ = socket.recv_fds(requests, _MAX_MESSAGE_BYTES, _MAX_DESCRIPTORS)
+            module = b""
+            with suppress(ConnectionResetError):  # the agent has ended
+                module, descriptors, _, _ = socket.recv_fds(requests, _MAX_MESSAGE_BYTES, _MAX_DESCRIPTORS)
             if not module:
                 os._exit(0)  # sys.exit() would take 0.25 s, as torch is imported
             status = socket.socket(fileno=descriptors.pop(0))

@@ -16,6 +16,8 @@ from paceline.system.spawned_process import SpawnedProcess
 class AgentSpawner:
     """Has the methods of ``AgentForkserver``. It keeps no process ready, since only a takeover would need one."""
 
+    is_importing = False
+
     def __init__(self, hash_seed: str) -> None:
         self._hash_seed = hash_seed
         self.variables: EncodedVariables = {}
