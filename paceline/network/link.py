@@ -53,6 +53,7 @@ from paceline.protocol.hosts.link_session import (
     SessionLostError,
     retry_delay_s,
 )
+from paceline.system.tcp_options import acknowledge_now
 
 logger = logging.getLogger(__name__)
 
@@ -427,6 +428,7 @@ class Link:
         try:
             while True:
                 self._read_frame(connection.recv_socket.stream)
+                acknowledge_now(connection.recv_socket.sock)
         except (OSError, EOFError, FrameError, LinkProtocolError) as error:
             reason = describe_connection_error(error)
         finally:

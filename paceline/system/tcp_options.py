@@ -25,6 +25,14 @@ def set_low_watermark(sock: socket.socket, size_bytes: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
 
 
+def acknowledge_now(sock: socket.socket) -> None:
+    """Sends an acknowledgement that the kernel would delay by up to 40 ms (TCP_QUICKACK in tcp(7)). The sender would
+    count that time as busy, and so underestimate the link (``tcp_counters.py``)."""
+    if IS_LINUX:
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+
+
 def allow_port_sharing(sock: socket.socket) -> None:
     """Lets this user's other processes bind the socket's port too."""
     if sys.platform != "win32":
