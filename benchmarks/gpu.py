@@ -168,14 +168,17 @@ def _equal(report: Report, place: Place) -> None:
     for groups in _ways(place):
         found, summary = _run(place, groups)
         difference = abs(found / alone - 1)
-        is_equal = "equal" if difference < 1e-9 else "DIFFER FROM"
-        report.log(f"{summary['workers']} workers, groups {groups}: {is_equal} one process, to {difference:.0e}")
+        if not difference < 1e-9:
+            raise RuntimeError(f"with groups {groups}, the weights differ from one process's by {difference:.0e}")
+        report.log(f"{summary['workers']} workers, groups {groups}: equal one process, to {difference:.0e}")
 
 
 def _death(report: Report, place: Place) -> None:
     for pace, groups in [*(("sync", groups) for groups in _ways(place)), ("local:8", "off")]:
         _, summary = _run(place, groups, "dies", pace=pace)
         text = f"{summary['samples']} of {_EPOCHS * _SAMPLES} samples, {summary['seconds']:.1f} s"
+        if summary["samples"] != _EPOCHS * _SAMPLES:
+            raise RuntimeError(f"after a kill with {pace} and groups {groups}, the run trained on {text}")
         report.log(f"a worker killed, {pace}, groups {groups}: {text}")
 
 
