@@ -173,7 +173,7 @@ class RunState(TrackedRunState):
     longest_step_ns = _shared_array_field()
     last_save_ns = _shared_array_field()  # how long the worker took for its part of the last checkpoint
     last_gradient_samples = _shared_array_field()  # number of samples in the worker's last gradient
-    # The total number of samples in the worker's applied gradients; with ``--pace sync``, only in steps it took alone.
+    # In asynchronous training: the total number of samples in the worker's gradients that were applied.
     trained_samples = _journaled_array_field()
     # Sequence number and length of the worker's latest record (core/memory/worker_records.py).
     worker_record_headers = _shared_array_field()

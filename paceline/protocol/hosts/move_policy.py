@@ -71,7 +71,7 @@ class _Baseline(NamedTuple):
     speed: Speed
 
 
-class _Pause(NamedTuple):
+class _BaselinePause(NamedTuple):
     """The machines that wait for their first baseline, and the run's speed with them."""
 
     names: list[str]
@@ -139,7 +139,7 @@ class MovePolicy:
         self._clock = StepClock()
         self._names = names
         self._starting_names = set(names)  # they have no baseline
-        self._pause: _Pause | None = None
+        self._pause: _BaselinePause | None = None
         self._baseline_by_name = dict[str, _Baseline]()
         self._retry_time_s_by_name = dict[str, float]()
         self._num_waits_by_name = Counter[str]()
@@ -196,12 +196,12 @@ class MovePolicy:
         return may_wait and is_settled and is_repaid and (first.step_s or math.inf) < SHORT_STEP_S
 
     def _begin_pause(self, speed: Speed, run: RunMeasurement) -> MoveChange:
-        self._pause = _Pause(sorted(machine.name for machine in run.machines[1:]), speed)
+        self._pause = _BaselinePause(sorted(machine.name for machine in run.machines[1:]), speed)
         self._starting_names -= {*self._pause.names}
         self._clock.clear()
         return _describe_pauses(dict.fromkeys(self._pause.names, "the run briefly measures its speed without it"))
 
-    def _end_pause(self, pause: _Pause, alone: Speed, limits: TuningLimits, now_s: float) -> MoveChange:
+    def _end_pause(self, pause: _BaselinePause, alone: Speed, limits: TuningLimits, now_s: float) -> MoveChange:
         self._pause = None
         # One machine learns as much with any period and codec.
         baseline = _Baseline(now_s, Speed(alone.step_s, Tuning(0, limits.codec)))

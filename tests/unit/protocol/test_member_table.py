@@ -140,7 +140,7 @@ def test_fixed_ranks_move_only_to_admitted_machines() -> None:
     assert hosts(replace(table, admitted_hosts=()).settled()) == [0, 0, 1]
 
 
-def test_fixed_rank_returns_only_when_its_host_can_start_it_at_once() -> None:
+def test_fixed_rank_returns_only_after_host_has_finished_imports() -> None:
     table = change(make_table([0, 1], has_fixed_ranks=True), 1, presence=Presence.LOST)
     table = change(table, 1, presence=Presence.CONNECTED, is_importing=True)
     assert hosts(table) == [0, 0]
