@@ -1,4 +1,4 @@
-"""Does a second machine pay with ``--auto`` if steps are as short as a GPU's?
+"""Does a second machine speed up a run with ``--auto`` if steps are as short as a GPU's?
 
     python -m benchmarks.short_steps
     python -m benchmarks.short_steps --models mlp-6mb --rates 1gbit --rounds 1 --verbose

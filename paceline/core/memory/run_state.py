@@ -452,7 +452,7 @@ class RunState(TrackedRunState):
         )
 
     def is_absent(self, worker: int) -> bool:
-        """True if the worker is leaving or has left, is still joining, or is lost."""
+        """True if the worker was asked to leave the run, is still joining it, or has died and gets no replacement."""
         return bool(self.leaving[worker] or self.joining[worker] or self.permanently_lost[worker])
 
     @property

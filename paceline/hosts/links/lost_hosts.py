@@ -25,7 +25,7 @@ def report_lost_host(host_id: str) -> None:
 
 
 def abort_disconnected_links() -> None:
-    """Ends the links that have no connection, such as a dead worker's. Any thread may call this."""
+    """Closes the all-reduce links that are waiting to reconnect, such as those to a dead worker. Thread-safe."""
     for reference in _host_id_by_link.keyrefs():
         if (link := reference()) is not None and link.send_socket is None:
             link.abort("a worker has died")

@@ -72,7 +72,7 @@ class _Baseline(NamedTuple):
 
 
 class _BaselinePause(NamedTuple):
-    """The machines that wait for their first baseline, and the run's speed with them."""
+    """The machines that are paused while the run measures its speed without them, and its speed with them."""
 
     names: list[str]
     speed: Speed
@@ -203,7 +203,7 @@ class MovePolicy:
 
     def _end_pause(self, pause: _BaselinePause, alone: Speed, limits: TuningLimits, now_s: float) -> MoveChange:
         self._pause = None
-        # One machine learns as much with any period and codec.
+        # A single machine averages with no other, so its period and codec cost no accuracy.
         baseline = _Baseline(now_s, Speed(alone.step_s, Tuning(0, limits.codec)))
         self._baseline_by_name |= dict.fromkeys(pause.names, baseline)
         comparison = self._compare_speeds(baseline.speed, pause.speed, limits)
