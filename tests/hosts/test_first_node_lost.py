@@ -84,7 +84,7 @@ def start(nodes: Sequence[Node], port: int, *options: str, **variables: str) -> 
 def await_finish(running: Sequence[RunningCommand]) -> CommandResult:
     first, second = (process.end() for process in running)
     assert (first.code, second.code) == (0, 0), first.err + second.err
-    assert "only on this node" not in first.err
+    assert "only on this node" not in first.err, first.err + second.err
     return first
 
 

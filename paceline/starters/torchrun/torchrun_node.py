@@ -7,6 +7,7 @@ the directory where it would look for runs if it hosted rank 0.
 from __future__ import annotations
 
 import atexit
+import operator
 import os
 import sys
 import threading
@@ -20,6 +21,7 @@ from typing import Any
 import msgspec
 
 from paceline.config import config_file
+from paceline.core.patches import patch_list
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
@@ -143,6 +145,9 @@ def start_replica_node(rank: int, address: ReplicationAddress, key: JobKey | Non
     """On a node's first rank, starts sending and receiving checkpoints. ``options``: those of ``paceline.init``."""
     if rank in address.first_rank_per_node:
         location = LocalRunPaths(local_runs_directory(options, os.environ).absolute(), Path(sys.argv[0]).resolve())
+        # ``shutil.rmtree`` fails in the node's thread if ``os.lstat`` is replaced meanwhile. So replace it now: the
+        # worker's file hooks then only change the wrapper.
+        patch_list.REMOTE_LOOKUPS.wrap("lstat", operator.call)
         # Exit handlers run in reverse order, so this one runs after the worker has left the run.
         atexit.register(ReplicaNode(rank, address, key, location).wait_for_last_copy)
 
