@@ -430,7 +430,8 @@ def test_ranks_of_unchanged_script_move_to_joined_machine_and_back(start: Start,
     ended = running.end()
     assert (ended.code, joined.end().code) == (0, 0), ended.out + ended.err
     assert_close(read_outcome(machines.disks[0]).ranks, expected.ranks)
-    lines = re.findall(r"^\d\d:\d\d:\d\d (.*(?:host1|worker).*)", ended.out, re.MULTILINE)
+    # The Trainer's checkpoints have a file of each rank, which is copied from host1.
+    lines = re.findall(r"^\d\d:\d\d:\d\d (?!copying from host1: out/)(.*(?:host1|worker).*)", ended.out, re.MULTILINE)
     assert [line.partition(",")[0] for line in lines] == [
         "host1 has connected",
         f"worker 1 moves from {FIRST} to host1",
