@@ -30,6 +30,7 @@ BatchFingerprints = dict[
 # Prefix for the names of tensors with a ``grad_fn`` after the forward pass.
 GRAD_TENSOR_PREFIX = "a tensor with a gradient in "
 _NUM_PROJECTION_SUMS = 16
+_ROW_SIZE = 1024
 _NUM_COUNTER_SLOTS = 64
 
 
@@ -137,8 +138,11 @@ def _fingerprint_tensor(name: str, tensor: Tensor) -> BatchFingerprints:
     values."""
     values = (tensor.detach().to_dense() if tensor.layout != torch.strided else tensor.detach()).cpu().flatten()
     values = (torch.view_as_real(values).flatten() if values.is_complex() else values).double()
-    finite = values.isfinite()
-    values = values.where(finite, 0.0) * _seeded_randn(len(values), 0)
-    sums = nn.functional.pad(values, (0, -len(values) % _NUM_PROJECTION_SUMS)).view(-1, _NUM_PROJECTION_SUMS).sum(0)
-    description = f"{tuple(tensor.shape)} {tensor.requires_grad} {int(finite.sum())}"
+    finite = nn.functional.pad(values, (0, -len(values) % _ROW_SIZE)).nan_to_num_(0.0, 0.0, 0.0)  # in a copy
+    rows = finite.view(-1, _ROW_SIZE)
+    # A value's weight is that of its row times that of its column: a draw for each value would take seconds.
+    columns = (_seeded_randn(len(rows), 0) @ rows) * _seeded_randn(_ROW_SIZE, 1)
+    sums = columns.view(-1, _NUM_PROJECTION_SUMS).sum(0)
+    num_finite = int((finite[: len(values)] == values).count_nonzero())
+    description = f"{tuple(tensor.shape)} {tensor.requires_grad} {num_finite}"
     return {name: sums.tolist(), f"the shape of {name}": description}
