@@ -19,7 +19,7 @@ _EARLY_PACKAGES = frozenset({"transformers", "accelerate"})
 # These need not be imported before those. Any other package may have to, as unsloth and comet_ml do.
 _NEUTRAL_PACKAGES = frozenset(
     {"torch", "torchvision", "numpy", "pandas", "scipy", "sklearn", "tqdm", "PIL", "datasets", "evaluate", "peft"}
-    | {"msgspec", "psutil", "safetensors"}  # paceline has imported these anyway
+    | {"paceline", "msgspec", "psutil", "safetensors"}  # these are imported already
 )
 _SETUP_PATTERN = re.compile(rb"environ(\[.*\] *=[^=]|\.(setdefault|update|pop)| *\|=)|putenv|dotenv|sys\.path")
 _MAX_IMPORTS = 32

@@ -107,9 +107,9 @@ class LocalWorkers:
 
 
 def _choose_early_imports(config: AgentConfig, job: Job) -> list[str]:
-    """The other ranks wait while a fixed rank starts again. With a GPU, an import might initialize CUDA, which does
-    not survive a fork."""
+    """The other workers may wait while one starts again. With a GPU, an import might initialize CUDA, which does not
+    survive a fork."""
     machine = config.machine
-    if not job.is_ddp_script or machine.gpus or job.script_environment:
+    if machine.gpus or job.script_environment:
         return []
     return list_early_imports(Script(Path(machine.script), machine.args))

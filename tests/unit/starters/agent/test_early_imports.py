@@ -17,6 +17,7 @@ NAMES = ["accelerate", "transformers:Trainer", "transformers:set_seed"]
     ("before", "module", "expected"),
     [
         ('"""Trains."""\nimport os, torch.nn', "", NAMES),
+        ("import paceline", "", NAMES),
         ("import data", "import os\nrank = os.environ['RANK'] == '0'", NAMES),
         ("import os\nos.environ['HF_HOME'] = 'cache'", "", []),
         ("from data import load", "import os\nos.environ['HF_HOME'] = 'cache'", []),
