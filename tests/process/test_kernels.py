@@ -91,6 +91,20 @@ def test_small_model_keeps_standard_kernel(runner, monkeypatch) -> None:
     assert (kernel, output.count("--precision bf16 has no effect")) == ("standard", 1)
 
 
+# Makes each run a long one, in which each worker would estimate another gain.
+LONG_RUN = """import os
+from paceline.core.worker import kernel_choice
+kernel_choice._LONG_RUN_S = 0
+kernel_choice.format_bf16_advice = lambda *_: f"note: the advice of process {os.getpid()}"
+"""
+
+
+@pytest.mark.long
+def test_several_workers_advise_bf16_once(runner, monkeypatch) -> None:
+    *_, output = train(runner, monkeypatch, FAST, LONG_RUN + WRAP, "--workers 2")
+    assert output.count("note: the advice of") == 1, output
+
+
 def test_advice_names_the_gain_of_the_whole_run() -> None:
     assert "about 1.5× faster" in format_bf16_advice(FAST, product_share=2 / 3)
     assert format_bf16_advice(FAST, product_share=0.2) == format_bf16_advice(KernelSpeeds(2, 1), 0.9) == ""

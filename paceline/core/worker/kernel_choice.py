@@ -31,12 +31,12 @@ _NO_PRODUCTS_NOTE = (
 class KernelChooser(Extension):
     """Chooses at the first model or optimizer with a large matrix, so a small model pays nothing."""
 
-    def __init__(self, job: Job, show_notice: Callable[[str, str], None]) -> None:
+    def __init__(self, job: Job, rank: int, show_notice: Callable[[str, str], None]) -> None:
         self._job = job
         self._show_notice = show_notice
         self._speeds: KernelSpeeds | None = None
         self._first_step_end_s: float | None = None
-        self._has_estimated_gain = False
+        self._should_estimate_gain = rank == 0  # each worker would print another estimate
 
     def choose(self, models: Sequence[nn.Module], optimized: Iterable[Tensor] = ()) -> None:
         if self._speeds is not None or not (self._job.uses_fastest_kernels or self._job.precision == "bf16"):
@@ -63,8 +63,8 @@ class KernelChooser(Extension):
             override.training_s = 0.0
             if self._speeds is None and self._job.precision == "bf16":
                 self._notify(_NO_PRODUCTS_NOTE)
-        elif not self._has_estimated_gain and (elapsed_s := time.monotonic() - self._first_step_end_s) >= _LONG_RUN_S:
-            self._has_estimated_gain = True
+        elif self._should_estimate_gain and (elapsed_s := time.monotonic() - self._first_step_end_s) >= _LONG_RUN_S:
+            self._should_estimate_gain = False
             if self._speeds is not None and not override.uses_bf16:
                 self._notify(format_bf16_advice(self._speeds, override.training_s / elapsed_s))
 
