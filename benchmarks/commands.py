@@ -66,6 +66,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             shutil.copy(Path(ROOT, "benchmarks/workloads/mlp_script.py"), Path(directory, "train.py"))
             for title, arguments in list_commands(*WIDTH_AND_STEPS_BY_JOB[job]).items():
                 times_s[title][job].append(time_command(arguments, directory))
+                print(f"  {job}, {title}: {times_s[title][job][-1]:.1f} s", flush=True)
     lines = [["Seconds", *options.jobs], ["---"] * (1 + len(options.jobs))]
     lines += [[title, *(format_range(each, 1) for each in by_job.values())] for title, by_job in times_s.items()]
     print(f"On {describe_processor()}:\n", *(f"| {' | '.join(cells)} |" for cells in lines), sep="\n")
