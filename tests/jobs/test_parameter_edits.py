@@ -236,6 +236,30 @@ def test_edit_of_rows_is_applied_once_to_each_row(pace: Pace) -> None:
 
 
 @pytest.mark.local_workers
+def test_slow_worker_skips_row_edit_after_faster_worker_has_stepped_again() -> None:
+    both_have_left_loop = threading.Barrier(2, timeout=60)
+    has_stepped_again = threading.Event()
+
+    def body(run: Any) -> float:
+        table = nn.Embedding.from_pretrained(torch.ones(2, 1), freeze=False, sparse=True)
+        optimizer = optim.SGD(table.parameters(), 0.01)
+        _, _, loader = run.wrap(table, optimizer, DataLoader(torch.zeros(4, dtype=torch.long)))
+        for epoch in range(2):
+            for ids in loader:
+                table(ids).sum().backward()
+                optimizer.step()
+                if epoch:
+                    has_stepped_again.set()
+            both_have_left_loop.wait()
+            assert run.rank == 0 or has_stepped_again.wait(60)
+            table.weight.data[1].mul_(0.5)
+        run.barrier()
+        return table.weight.data[1].item()
+
+    assert run_job(body, workers=2, pace=Async()) == [0.25] * 2
+
+
+@pytest.mark.local_workers
 def test_padding_row_is_zero_after_each_worker_has_filled_the_table() -> None:
     def body(run: Any) -> str:
         table = nn.Embedding(2, 1, sparse=True)

@@ -107,7 +107,10 @@ class TableEdits:
 
 
 def _next_edit_id(runtime: LocalRuntime, last_id: int) -> int:
-    return max(last_id, sum(each.step for each in runtime.dist_optimizers) * _EDITS_PER_STEP) + 1
+    """Asynchronous workers agree on the epoch, but not on the step: a faster one may be in the next epoch already."""
+    num_epochs = runtime.components.progress.num_finished_epochs if runtime.job.pace.applies_on_arrival else 0
+    position = num_epochs or sum(each.step for each in runtime.dist_optimizers)
+    return max(last_id, position * _EDITS_PER_STEP) + 1
 
 
 class _SharedTable:
