@@ -260,6 +260,22 @@ def test_slow_worker_skips_row_edit_after_faster_worker_has_stepped_again() -> N
 
 
 @pytest.mark.local_workers
+def test_row_edit_is_repeated_after_slow_workers_earlier_edit() -> None:
+    def body(run: Any) -> float:
+        table = nn.Embedding.from_pretrained(torch.zeros(2, 1), freeze=False, sparse=True)
+        run.wrap(table, optim.SGD(table.parameters(), 0.1))
+        weight = table.weight.data
+        edits = iter([lambda: weight[run.rank].add_(0.5), lambda: weight[0].mul_(0), lambda: weight[0].add_(0)])
+        for rank in (1, 1, 0, 1, 0, 0):
+            if run.rank == rank:
+                next(edits)()
+            run.barrier()
+        return weight[0].item()
+
+    assert run_job(body, workers=2) == [0.0] * 2
+
+
+@pytest.mark.local_workers
 def test_padding_row_is_zero_after_each_worker_has_filled_the_table() -> None:
     def body(run: Any) -> str:
         table = nn.Embedding(2, 1, sparse=True)

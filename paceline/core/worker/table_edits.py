@@ -90,7 +90,7 @@ class TableEdits:
         that repeats ``weight.normal_()`` must also repeat the ``weight[0] = 0`` that follows."""
         edit_id = _next_edit_id(runtime, self._last_row_edit_id)
         self._last_row_edit_id = edit_id
-        edit_bit = 1 << edit_id % 63
+        edit_bit = 1 << edit_id % _EDITS_PER_STEP % 63
         param = [*map(id, owner.parameters)].index(table.id)
         edit_ids, edit_masks, checksums = owner.memory.last_row_edits(param, table.shape[0])
         bits = owner.parameters[param].detach().view(torch.int16)
@@ -101,7 +101,8 @@ class TableEdits:
             write(None if is_new.all() else is_new[positions])
             rows = rows[is_new]
             is_same_step = edit_ids[rows] // _EDITS_PER_STEP == edit_id // _EDITS_PER_STEP
-            edit_masks[rows] = edit_masks[rows] * is_same_step | edit_bit
+            kept_bits = torch.where(edit_ids[rows] > edit_id, edit_bit - 1, -1)  # later edits must follow this one
+            edit_masks[rows] = (edit_masks[rows] & kept_bits) * is_same_step | edit_bit
             edit_ids[rows] = edit_id
             checksums[rows] = bits[rows].sum(1)
 
